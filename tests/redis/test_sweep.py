@@ -28,9 +28,9 @@ def fill(server: Connection, keys: Iterable[str], ttl_ms: int | None = None) -> 
     assert {reply.kind for reply in server.call_all(commands)} == {":"}
 
 
-def row_keys(nodes: list[Node], prefix: str) -> list[str]:
+def row_keys(nodes: list[Node], prefix: str, keyspace: str = "redis0") -> list[str]:
     """Lists internal rows too. The prefix and the keys are hexadecimal."""
-    options = ["--keyspace=redis0", "--key-encoding=hex", "--output=json"]
+    options = [f"--keyspace={keyspace}", "--key-encoding=hex", "--output=json"]
     page = json.loads(control(nodes, *options, "scan", "--keys-only", f"--prefix={prefix}"))
     return [base64.b64decode(entry["key_base64"]).hex() for entry in page["entries"]]
 
@@ -61,6 +61,22 @@ class Sweep(unittest.TestCase):
         self.server.call("FLUSHDB")
         control(self.nodes, "-k", "redis0", "import", file)
         self.await_no_pages()
+
+    def test_values_that_expire_in_a_renamed_copy(self) -> None:
+        backups = self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-"))
+        fill(self.server, ["kept"])
+        kept_pages = len(row_keys(self.nodes, "ff70"))
+        # A search must see the values alive, or their pages get a grace period.
+        fill(self.server, KEYS, 45_000)
+        control(self.nodes, "backup", "create", backups, "--only=redis0")
+        control(self.nodes, "backup", "restore", backups, "--rename=redis0=copy")
+        self.assertGreater(len(row_keys(self.nodes, "ff70", "copy")), len(KEYS))
+        until(lambda: self.assertEqual(len(row_keys(self.nodes, "ff70", "copy")), kept_pages))
+        file = Path(backups, "rows.jsonl")
+        control(self.nodes, "-k", "copy", "export", file)
+        self.server.call("FLUSHDB")
+        control(self.nodes, "-k", "redis0", "import", file)
+        self.assertEqual([item.text.decode() for item in self.server.call("LRANGE", "kept", 0, -1).items], ELEMENTS)
 
     def test_values_that_expire_soon_after_a_leader_transfer(self) -> None:
         with connect(self.nodes[1]) as leader:

@@ -115,6 +115,11 @@ impl Databases {
             Err(ServiceError::KeyspaceNotFound { .. }) => self.create(&name).boxed().await?,
             found => found?,
         };
+        self.open_space(name, space, until)
+    }
+
+    /// Opens an existing keyspace with Redis rows, which may be a copy of a database.
+    pub(super) fn open_space(&self, name: String, space: Space, until: Instant) -> Result<Database, ServiceError> {
         let server = self.server.clone();
         let sequencer = Arc::clone(&self.sequencer);
         let owner = rand::random_range(1..u64::MAX);

@@ -20,6 +20,7 @@ use kv_redis::Frontend;
 use kv_redis::node::{QueueShard, ShardQueueId};
 use kv_resp::Reply;
 use kv_values::round::JobBatch;
+use kv_values::rows::keyspace;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -70,7 +71,7 @@ impl Redis {
                 by_queue.entry(ShardQueueId::new(database, shard)).or_default().push(key);
             }
             // A promoted standby is searched, and a job would create a deleted database again.
-            by_queue.retain(|queue_id, _| self.writable_space(queue_id.database).is_some());
+            by_queue.retain(|queue_id, _| self.writable_space(keyspace(queue_id.database)).is_some());
             let is_full = self.shared().admission.admit_write(|| DiskUse::Adds).is_err();
             let mut started = Vec::new();
             for (queue_id, keys) in by_queue {

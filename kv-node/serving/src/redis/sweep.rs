@@ -5,6 +5,8 @@
 //! - Any node frees the values in its schedule when they expire.
 //! - The leader searches its slots for the remaining orphans.
 //!
+//! A copy of a database under another name has no schedule, so the search finds its expired values.
+//!
 //! Invariants: a shard that has not changed since its last sweep is read only once an hour, so it can hibernate.
 //!
 //! Not here: deciding which pages are garbage (kv-values, `sweep`).
@@ -18,13 +20,14 @@ use kv_node_base::{log, stalls};
 use kv_node_catalog::ShardInfo;
 use kv_proto::ids::ShardId;
 use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
-use kv_proto::redis_rows::ValueId;
+use kv_proto::redis_rows::{self, ValueId, holds_redis_rows};
 use kv_proto::slot::{SLOTS, Slot};
 use kv_proto::timestamp::Timestamp;
+use kv_values::rows::keyspace;
 use kv_values::sweep::{LinkedValues, LiveHead, ROWS_AT_ONCE, collect, free_expired, garbage_keys, orphans};
 use tokio::time::{Instant, sleep};
 
-use super::local_shards::LocalShard;
+use super::database::check_level;
 use super::stalled_shards::STALL_PAUSE;
 use super::sweep_workers::{Swept, Workers};
 use super::{COMMAND_TIMEOUT, Redis};
@@ -69,7 +72,7 @@ impl Search {
 
 /// A shard that this node leads.
 struct LedShard {
-    database: u32,
+    keyspace: String,
     slots: RangeInclusive<Slot>,
     commits: Commits,
 }
@@ -117,9 +120,9 @@ impl Redis {
             let shards = self.led_shards();
             collected.retain(|shard, _| shards.contains_key(shard));
             let mut failed = None;
-            for (id, LedShard { database, slots, commits }) in shards {
+            for (id, LedShard { keyspace, slots, commits }) in shards {
                 if collected.get(&id) != Some(&commits.shard)
-                    && let Some(workers) = self.workers(database).await
+                    && let Some(workers) = self.workers(keyspace)
                 {
                     if collect_slots(&workers, &slots).await {
                         collected.insert(id, commits.shard);
@@ -140,7 +143,7 @@ impl Redis {
                 by_database.entry(database).or_default().push((id, version));
             }
             for (database, values) in by_database {
-                let Some(workers) = self.workers(database).await else { continue };
+                let Some(workers) = self.workers(keyspace(database)) else { continue };
                 let freed =
                     workers.run_each(values, |rows, (id, version), commit| free_expired(rows, id, version, commit));
                 for ((id, version), result) in freed.await {
@@ -170,16 +173,16 @@ impl Redis {
             let may_search = Instant::now() >= paused_until;
             let mut search_time = Duration::ZERO;
             let mut failed = None;
-            for (id, LedShard { database, slots, commits }) in shards {
+            for (id, LedShard { keyspace, slots, commits }) in shards {
                 let linked = linked_values.entry(id).or_default();
-                if let Some(written) = written.get(&database) {
+                if let Some(written) = redis_rows::database(&keyspace).and_then(|database| written.get(&database)) {
                     linked.merge(written, &slots);
                 }
                 let began = Instant::now();
                 if !may_search || searches.get(&id).is_some_and(|last| !last.is_outdated(commits, began)) {
                     continue;
                 }
-                let Some(workers) = self.workers(database).await else { continue };
+                let Some(workers) = self.workers(keyspace) else { continue };
                 let (now, earlier) = (self.shared().clock.millis().unwrap_or(0), linked.clone());
                 let Swept { result, commit_time } =
                     workers.run(Some(slots.clone()), move |rows, commit| orphans(rows, now, &earlier, commit)).await;
@@ -202,23 +205,29 @@ impl Redis {
     }
 
     fn led_shards(&self) -> BTreeMap<ShardId, LedShard> {
-        let shards = self.local_shards();
-        let mut latest = BTreeMap::<u32, Timestamp>::new();
-        for LocalShard { database, replica, .. } in shards.values() {
-            let commit = latest.entry(*database).or_default();
-            *commit = replica.last_commit().max(*commit);
+        let view = self.shared().view.load();
+        let mut led = BTreeMap::new();
+        for keyspace in view.catalog().keyspaces.iter().filter(|keyspace| holds_redis_rows(keyspace)) {
+            let Some(space) = self.writable_space(keyspace.name.clone()) else { continue };
+            let shards = view.shards_of(space.id).into_iter();
+            let local: Vec<_> =
+                shards.filter_map(|info| Some((self.shared().host.replica(info.id())?, info))).collect();
+            let database = local.iter().map(|(replica, _)| replica.last_commit()).max().unwrap_or_default();
+            for (replica, info) in local {
+                let Some(slots) = slots_of(&info).filter(|_| replica.is_leader()) else { continue };
+                let commits = Commits { shard: replica.last_commit(), database };
+                led.insert(info.id(), LedShard { keyspace: keyspace.name.clone(), slots, commits });
+            }
         }
-        let led = |(id, LocalShard { database, info, replica, .. })| {
-            let commits = Commits { shard: replica.last_commit(), database: *latest.get(&database)? };
-            replica.is_leader().then_some((id, LedShard { database, slots: slots_of(&info)?, commits }))
-        };
-        shards.into_iter().filter_map(led).collect()
+        led
     }
 
-    /// Returns `None` for a database that cannot be swept now. Opening a deleted one would create it again.
-    async fn workers(&self, database: u32) -> Option<Workers> {
-        self.writable_space(database)?;
-        let database = self.databases.open(database, Instant::now() + COMMAND_TIMEOUT).await.ok()?;
+    /// Returns `None` for a keyspace that cannot be swept now. An ordinary keyspace may have taken the name of a copy.
+    fn workers(&self, name: String) -> Option<Workers> {
+        check_level(self.shared()).ok()?;
+        self.shared().view.load().keyspace(&name).filter(|keyspace| holds_redis_rows(keyspace))?;
+        let space = self.writable_space(name.clone())?;
+        let database = self.databases.open_space(name, space, Instant::now() + COMMAND_TIMEOUT).ok()?;
         Some(Workers::new(database, Arc::clone(&self.stalled_shards)))
     }
 }
