@@ -67,14 +67,20 @@ pub struct LeaseCheck {
 impl LeaseCheck {
     /// Whether leases have to be read before the request is served.
     #[must_use]
-    pub fn needs_owners(&self) -> bool {
+    pub fn reads_leases(&self) -> bool {
         !self.attachments.is_empty() || !self.revocations.is_empty() || !self.written_leases.is_empty()
     }
 
-    /// The leases whose owners [`LeaseCheck::check_owners`] needs.
+    /// The leases to read before the request is served.
     #[must_use]
     pub fn leases(&self) -> BTreeSet<LeaseId> {
-        self.attachments.keys().chain(&self.revocations).copied().collect()
+        self.attachments.keys().chain(&self.revocations).chain(&self.written_leases).copied().collect()
+    }
+
+    /// Whether [`LeaseCheck::check_owners`] needs the owner of a lease.
+    #[must_use]
+    pub fn needs_owner(&self, lease: LeaseId) -> bool {
+        self.attachments.contains_key(&lease) || self.revocations.contains(&lease)
     }
 
     /// Checks the request's attachments, and drops its conditions on the owners of leases that the caller may end like

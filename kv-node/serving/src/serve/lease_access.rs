@@ -99,10 +99,9 @@ impl Server {
             let page = self.list(check, scan, deadline).await?;
             return Ok(Response::Scan(if scan.count_only { counted(page) } else { page }));
         }
-        self.check_attached_keys(check, deadline).await?;
         let mut request = Cow::Borrowed(request);
-        if check.needs_owners() {
-            let owners = self.owners(check, deadline).await?;
+        if check.reads_leases() {
+            let owners = self.read_leases(check, deadline).await?;
             check.check_owners(request.to_mut(), &owners, self.shared.view.load().access())?;
         }
         let response = self.execute(&request, deadline, tried).await?;
@@ -114,37 +113,37 @@ impl Server {
         Ok(response)
     }
 
-    /// Refuses a write to an etcd keyspace if one of its leases has a key that the caller may not write.
-    async fn check_attached_keys(&self, check: &LeaseCheck, deadline: Instant) -> Result<(), ServiceError> {
-        let leases: Vec<LeaseId> = check.written_leases.iter().copied().collect();
-        for leases in leases.chunks(CONCURRENT_READS) {
-            let reads: Vec<_> = leases.iter().map(|lease| self.probe_lease(check, *lease, deadline)).collect();
-            try_join_all(reads).await?;
-        }
-        Ok(())
-    }
-
-    async fn probe_lease(&self, check: &LeaseCheck, lease: LeaseId, deadline: Instant) -> Result<(), ServiceError> {
-        let timeout = deadline.saturating_duration_since(Instant::now());
-        let reply = self.etcd_follow_up(&check.keyspace, check.probe(lease), timeout).await?;
-        if reply.refusal() == Refusal::LeaseDenied { Err(check.probe_denial(lease)) } else { Ok(()) }
-    }
-
-    /// Reads the owners of the leases that a check depends on.
-    async fn owners(&self, check: &LeaseCheck, deadline: Instant) -> Result<BTreeMap<LeaseId, u64>, ServiceError> {
+    /// Reads the leases that a check depends on, and returns the owners that it needs.
+    async fn read_leases(&self, check: &LeaseCheck, deadline: Instant) -> Result<BTreeMap<LeaseId, u64>, ServiceError> {
         let leases: Vec<LeaseId> = check.leases().into_iter().collect();
         let mut owners = BTreeMap::new();
         for leases in leases.chunks(CONCURRENT_READS) {
-            let reads: Vec<_> = leases.iter().map(|lease| self.owner(&check.keyspace, *lease, deadline)).collect();
+            let reads: Vec<_> = leases.iter().map(|lease| self.read_lease(check, *lease, deadline)).collect();
             let found = try_join_all(reads).await?;
             owners.extend(leases.iter().zip(found).filter_map(|(lease, owner)| Some((*lease, owner?))));
         }
         Ok(owners)
     }
 
-    /// None if there is no such lease.
-    async fn owner(&self, keyspace: &str, lease: LeaseId, deadline: Instant) -> Result<Option<u64>, ServiceError> {
-        let header = RequestHeader { keyspace: keyspace.to_owned(), ..RequestHeader::default() };
+    /// Refuses a lease of an etcd keyspace that has a key which the caller may not write. Returns the owner if the lease
+    /// exists and the check needs it.
+    async fn read_lease(
+        &self,
+        check: &LeaseCheck,
+        lease: LeaseId,
+        deadline: Instant,
+    ) -> Result<Option<u64>, ServiceError> {
+        if check.written_leases.contains(&lease) {
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            let reply = self.etcd_follow_up(&check.keyspace, check.probe(lease), timeout).await?;
+            if reply.refusal() == Refusal::LeaseDenied {
+                return Err(check.probe_denial(lease));
+            }
+        }
+        if !check.needs_owner(lease) {
+            return Ok(None);
+        }
+        let header = RequestHeader { keyspace: check.keyspace.clone(), ..RequestHeader::default() };
         let request = Request::Get(GetRequest { header: Some(header), key: lease.key(), read: None });
         let Response::Get(found) = self.execute(&request, deadline, Vec::new()).await? else {
             return Err(mismatched());

@@ -118,8 +118,8 @@ fn a_grant_ends_the_lease_of_a_user_that_may_write_no_more_than_the_caller() {
     assert!([1, 3, 6].into_iter().all(|owner| is_unconditional("janitor", owner)));
     assert!([2, 4, 99, OPERATOR].into_iter().all(|owner| !is_unconditional("janitor", owner)));
     assert!(!is_unconditional("legacy", 7) && !is_unconditional("web", 6));
-    let needs_owners = |user, request| permit(user, request).unwrap().1.unwrap().needs_owners();
-    assert!(needs_owners("legacy", revoke()) && !needs_owners("legacy", grant()) && !needs_owners("web", revoke()));
+    let reads_leases = |user, request| permit(user, request).unwrap().1.unwrap().reads_leases();
+    assert!(reads_leases("legacy", revoke()) && !reads_leases("legacy", grant()) && !reads_leases("web", revoke()));
 }
 
 #[test]
