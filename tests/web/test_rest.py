@@ -212,12 +212,36 @@ class Rest(unittest.TestCase):
 class StalledClients(unittest.TestCase):
     """Clients that stop reading or sending hold all the memory for HTTP bodies."""
 
-    def stall(self, node: Node, request: bytes) -> None:
+    def stall(self, node: Node, request: bytes) -> socket.socket:
         connection = self.enterContext(socket.create_connection((node.host, http_port())))
         connection.settimeout(1)
         # The node stops reading once it has no memory for the request.
         with suppress(TimeoutError):
             connection.sendall(request)
+        return connection
+
+    @long_tier("fills the node's memory for responses")
+    def test_a_read_that_waits_for_memory_counts_once_toward_a_rate_limit(self) -> None:
+        with cluster("--memory-budget=128MiB", size=1, shards=1) as (node,), ThreadPoolExecutor() as pool:
+            kvctl([node], "tenant", "create", "shop")
+            kvctl([node], "keyspace", "create", "shop", "--tenant=shop", "--shards=1")
+            path = "/v1/keyspaces/shop/keys/k"
+            ok(node, f"PUT {path}", bytes(1 << 20))
+            get = f"GET {path}?raw&timeout=60s"
+            stalled = [
+                self.stall(node, f"{get} HTTP/1.1\r\nHost: {node.host}\r\n\r\n".encode() * 16) for _ in range(20)
+            ]
+
+            def check_memory_is_full() -> None:
+                self.assertEqual(fetch(node, f"GET {path}?raw&timeout=500ms").status, 429)
+
+            until(check_memory_is_full)
+            waiting = [pool.submit(fetch, node, get) for _ in range(4)]
+            check_memory_is_full()
+            kvctl([node], "tenant", "update", "shop", "--ops=1")
+            for connection in stalled:
+                connection.close()
+            self.assertEqual([read.result().status for read in waiting], [200] * 4)
 
     @long_tier("outlasts the ten seconds after which a client counts as stalled")
     def test_a_read_gets_the_memory_of_clients_that_do_not_read(self) -> None:

@@ -8,7 +8,7 @@
 mod idempotency;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::http::header::AUTHORIZATION;
@@ -47,6 +47,9 @@ const RETRY_POLICY: RetryPolicy = RetryPolicy {
     fails_fast: |error, _| matches!(error.code(), Code::ResourceExhausted | Code::Internal),
 };
 
+/// The encoding or rendering of a large response.
+pub type EncodingJob = Box<dyn FnOnce() + Send>;
+
 /// The gRPC services of a node; messages are encoded.
 #[tonic::async_trait]
 pub trait Node: Send + Sync {
@@ -65,10 +68,9 @@ pub trait Node: Send + Sync {
         Err("the node exports no metrics".to_owned())
     }
 
-    /// Encodes a large body off the async threads, in its tenant's turn. Returns `None` if the encoder panicked or the
-    /// node is stopping.
-    async fn encode(&self, _tenant: u32, body: DeferredBody) -> Option<Bytes> {
-        Some((body.encode)())
+    /// Runs a job that encodes about `bytes` off the async threads, in its tenant's turn. A stopping node drops the job.
+    async fn encode(&self, _tenant: u32, _bytes: usize, job: EncodingJob) {
+        job();
     }
 
     /// Compresses a response body, or returns `None` if it is to be sent as it is.
@@ -92,17 +94,21 @@ pub trait Node: Send + Sync {
 
 /// The large body of a read, which is not encoded yet. As an extension of a response, it replaces the empty body.
 #[derive(Clone)]
-pub struct DeferredBody {
+pub(crate) struct DeferredBody {
     /// The estimated size.
-    pub bytes: usize,
+    pub(crate) bytes: usize,
     /// Returns the body.
-    pub encode: Arc<dyn Fn() -> Bytes + Send + Sync>,
+    pub(crate) encode: Arc<dyn Fn() -> Bytes + Send + Sync>,
 }
 
 /// An extension of a `GetCaller` request that authenticates the caller of an action. The node audits its refusal even
 /// if it has no credentials.
 #[derive(Clone, Copy, Debug)]
 pub struct ActionAttempt;
+
+/// An extension of a read that runs again because its response found no memory. It counts toward no rate limit.
+#[derive(Clone, Copy, Debug)]
+pub struct RepeatedRead;
 
 /// The state that all HTTP requests share.
 pub(crate) struct Shared {
@@ -146,6 +152,8 @@ pub(crate) struct Reservation {
     pub(crate) charge: Option<Charge>,
     /// Set if the read has given up. It runs again with this much memory.
     pub(crate) needed_bytes: Option<usize>,
+    /// Whether the read has run before.
+    pub(crate) is_repeated: bool,
 }
 
 /// Encodes a request about keys, given its header.
@@ -168,6 +176,10 @@ impl Call {
     /// Returns a header. A header that is not text counts as empty, not as absent.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.head.headers.get(name).map(|value| value.to_str().unwrap_or_default().trim())
+    }
+
+    pub(crate) fn reservation(&self) -> MutexGuard<'_, Reservation> {
+        self.reservation.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns an empty charge for memory of this request.
@@ -303,6 +315,7 @@ impl Call {
         };
         let mut retry = LocalRetry::new(RETRY_POLICY, is_write);
         let mut within = FIRST_ATTEMPT_TIMEOUT;
+        let mut is_repeated = !is_write && self.reservation().is_repeated;
         loop {
             let header = RequestHeader {
                 keyspace: keyspace.to_owned(),
@@ -313,14 +326,19 @@ impl Call {
                 ..RequestHeader::default()
             };
             let began = Instant::now();
-            let failure = match self.attempt(path, self.request(encode(Some(header)), false)).await {
+            let mut request = self.request(encode(Some(header)), false);
+            if is_repeated {
+                request.extensions_mut().insert(RepeatedRead);
+            }
+            let failure = match self.attempt(path, request).await {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure,
             };
             // A read that has spent its attempt waiting for memory may wait for the rest of its timeout too.
-            let has_waited = matches!(failure.error, ServiceError::Overloaded { .. }) && began.elapsed() > within / 2;
+            let has_waited = failure.error.is_node_overload() && began.elapsed() > within / 2;
             if has_waited && !is_write && self.left() > FIRST_ATTEMPT_TIMEOUT / 2 {
                 within = self.left();
+                is_repeated = true;
                 continue;
             }
             let renew_sequence =

@@ -18,7 +18,7 @@ mod barrier;
 mod problem;
 mod url;
 
-pub use call::{ActionAttempt, DeferredBody, Node};
+pub use call::{ActionAttempt, EncodingJob, Node, RepeatedRead};
 pub use guard::check_origin;
 pub use observer::Observer;
 pub use problem::Problem;

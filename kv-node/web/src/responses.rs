@@ -8,8 +8,8 @@
 //!
 //! Not here: request bodies (`rest::input`); disconnecting clients that do not read (kv-node-listeners, `http`).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::body::{HttpBody as _, to_bytes};
@@ -18,6 +18,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kv_memory::{Charge, Class};
 use kv_proto::errors::{Outcome, ServiceError};
+use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
 use crate::call::{Call, DeferredBody, Reservation};
@@ -65,27 +66,19 @@ fn full(queue: &str) -> Problem {
     ServiceError::Overloaded { queue: queue.to_owned(), retry_after: Duration::from_secs(1) }.into()
 }
 
-pub(crate) fn not_encoded() -> ServiceError {
-    let why = "encoding the response panicked, or the node is stopping".to_owned();
-    ServiceError::Internal { why, outcome: Outcome::NotApplied }
-}
-
-fn reservation(call: &Call) -> MutexGuard<'_, Reservation> {
-    call.reservation.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Charges the `bytes` that a read has collected so far from several calls. If they do not fit, the read must return
 /// the error, and [`read`] repeats it with `retry_bytes`.
 pub(crate) fn collect(call: &Call, bytes: usize, retry_bytes: usize) -> Result<(), Problem> {
     if bytes <= SMALL_BYTES {
         return Ok(());
     }
-    let mut reservation = reservation(call);
+    let mut reservation = call.reservation();
     let charge = reservation.charge.get_or_insert_with(|| call.charge(Class::HttpResponses));
     if bytes <= charge.bytes() || charge.try_overdraw(bytes) {
         return Ok(());
     }
-    *reservation = Reservation { charge: None, needed_bytes: Some(retry_bytes) };
+    reservation.charge = None;
+    reservation.needed_bytes = Some(retry_bytes);
     Err(overloaded())
 }
 
@@ -98,13 +91,13 @@ pub(crate) async fn read<'a>(
         let mut response = run().await.into_response();
         let deferred = response.extensions_mut().remove::<DeferredBody>();
         let size = deferred.as_ref().map(|body| body.bytes).or_else(|| large_size(&response));
-        let Reservation { charge: reserved, needed_bytes } = std::mem::take(&mut *reservation(call));
+        let Reservation { charge: reserved, needed_bytes, .. } = std::mem::take(&mut *call.reservation());
         let Some(mut bytes) = needed_bytes.or(size) else { return Ok(response) };
         let mut charge = reserved.unwrap_or_else(|| call.charge(Class::HttpResponses));
         // An earlier attempt may have found that the body is larger than expected.
         let mut fits = needed_bytes.is_none() && charge.try_overdraw(bytes.max(charge.bytes()));
         if let Some(body) = deferred.filter(|_| fits) {
-            let encoded = encode(call, call.owner().tenant, body).await?;
+            let encoded = encode_by_deadline(call, call.owner().tenant, body.bytes, move || (body.encode)()).await?;
             bytes = encoded.len();
             *response.body_mut() = encoded.into();
             // The error of an estimate is not worth a second encoding.
@@ -120,14 +113,34 @@ pub(crate) async fn read<'a>(
         }
         drop(response);
         timeout_at(call.deadline, charge.resize(bytes)).await.map_err(|_| overloaded())?;
-        reservation(call).charge = Some(charge);
+        *call.reservation() = Reservation { charge: Some(charge), needed_bytes: None, is_repeated: true };
     }
 }
 
-/// Encodes a body in the node's work queue, before the request's deadline.
-pub(crate) async fn encode(call: &Call, tenant: u32, body: DeferredBody) -> Result<Bytes, Problem> {
-    let encoded = timeout_at(call.deadline, call.shared.node.encode(tenant, body)).await;
-    Ok(encoded.map_err(|_| full("the node's queue of large responses to encode"))?.ok_or_else(not_encoded)?)
+/// Encodes about `bytes` in the node's work queue.
+pub(crate) async fn encode<T: Send + 'static>(
+    call: &Call,
+    tenant: u32,
+    bytes: usize,
+    encoder: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Problem> {
+    let (sender, encoded) = oneshot::channel();
+    call.shared.node.encode(tenant, bytes, Box::new(move || drop(sender.send(encoder())))).await;
+    encoded.await.map_err(|_| {
+        let why = "encoding the response panicked, or the node is stopping".to_owned();
+        ServiceError::Internal { why, outcome: Outcome::NotApplied }.into()
+    })
+}
+
+/// Like [`encode`], but fails at the request's deadline.
+pub(crate) async fn encode_by_deadline<T: Send + 'static>(
+    call: &Call,
+    tenant: u32,
+    bytes: usize,
+    encoder: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Problem> {
+    let encoded = timeout_at(call.deadline, encode(call, tenant, bytes, encoder)).await;
+    encoded.map_err(|_| full("the node's queue of large responses to encode"))?
 }
 
 /// Charges the response to a write, even if it does not fit.
@@ -180,20 +193,21 @@ pub(crate) mod tests {
     use tonic::{Request, Status};
 
     use super::*;
-    use crate::call::{Node, Shared, decode};
+    use crate::call::{Node, RepeatedRead, Shared, decode};
 
     /// Larger than the account, so that it needs the overdraft.
     const LARGE_BYTES: usize = 2 << 20;
 
-    /// Every get waits for memory in vain.
+    /// Every get waits for memory in vain. Its error says whether it was repeated.
     struct FullNode;
 
     #[tonic::async_trait]
     impl Node for FullNode {
         async fn call(&self, _: &'static str, request: Request<Bytes>) -> Result<Bytes, Status> {
+            let queue = format!("memory for {:?}", request.extensions().get::<RepeatedRead>());
             let header = decode::<GetRequest>(request.into_inner()).unwrap().header.unwrap();
             tokio::time::sleep(Duration::from_millis(header.timeout_ms.into())).await;
-            Err(ServiceError::Overloaded { queue: "memory".to_owned(), retry_after: Duration::ZERO }.into())
+            Err(ServiceError::Overloaded { queue, retry_after: Duration::ZERO }.into())
         }
 
         async fn stream(
@@ -233,7 +247,7 @@ pub(crate) mod tests {
         let call = call();
         let runs = AtomicUsize::new(0);
         let run = || {
-            runs.fetch_add(1, Ordering::Relaxed);
+            assert_eq!(call.reservation().is_repeated, runs.fetch_add(1, Ordering::Relaxed) > 0);
             future::ok(large()).boxed()
         };
         let unread = written(&call, large()).await;
@@ -267,7 +281,9 @@ pub(crate) mod tests {
     async fn a_read_waits_for_the_nodes_memory_beyond_its_first_attempt() {
         let call = call();
         let refused = call.read("default", |header| GetRequest { header, ..GetRequest::default() }).await;
-        assert_eq!(refused.unwrap_err().into_response().status(), StatusCode::TOO_MANY_REQUESTS);
+        let refused = refused.unwrap_err();
+        assert!(refused.0.detail.contains("RepeatedRead"), "{refused:?}");
+        assert_eq!(refused.into_response().status(), StatusCode::TOO_MANY_REQUESTS);
         assert_eq!(Instant::now(), call.deadline);
     }
 

@@ -18,7 +18,7 @@ use kv_node_state::work::ReadKind;
 use kv_proto::codec::BytesCodec;
 use kv_proto::pb::v1::RequestHeader;
 use kv_raft::panics::{Scope, contain_future};
-use kv_web::DeferredBody;
+use kv_web::EncodingJob;
 use tokio::task::JoinSet;
 use tonic::client::Grpc;
 use tonic::{Request, Status};
@@ -61,15 +61,15 @@ impl kv_web::Node for Bridge {
         text.await.map_err(|error| error.to_string())
     }
 
-    async fn encode(&self, tenant: u32, body: DeferredBody) -> Option<Bytes> {
+    async fn encode(&self, tenant: u32, bytes: usize, job: EncodingJob) {
         // The caller's charge covers the entries. The encoder adds a copy of them, and the JSON.
-        let plan = ReadPlan { tenant, kind: ReadKind::Encoding, bytes_max: 2 * body.bytes };
+        let plan = ReadPlan { tenant, kind: ReadKind::Encoding, bytes_max: 2 * bytes };
         let shared = Arc::clone(&self.shared);
-        let encode = async move { shared.disk_reads.alone(plan, move || (body.encode)()).await };
+        let encode = async move { shared.disk_reads.alone(plan, job).await };
         // The stream of a paused client may not be polled, and would then keep its turn from all others.
         let mut task = JoinSet::new();
         task.spawn(contain_future(Scope::Request, encode));
-        task.join_next().await?.ok()?.ok()?
+        task.join_next().await;
     }
 
     async fn gzip(&self, body: &[u8]) -> Option<Vec<u8>> {

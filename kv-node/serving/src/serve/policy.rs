@@ -89,7 +89,7 @@ impl Server {
         request: &mut Request,
         rate_charge: RateCharge,
     ) -> Result<Option<Arc<TenantCipher>>, ServiceError> {
-        let is_exempt = rate_charge == RateCharge::RenewalAllowance;
+        let is_exempt = rate_charge == RateCharge::RenewalAllowance || self.is_repeated_read;
         let Some((keyspace, policy)) = self.policy_of(view, request) else {
             return if is_exempt { Ok(None) } else { self.limit_caller(caller, view).map(|()| None) };
         };

@@ -16,6 +16,8 @@ use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::redis_rows::{holds_redis_rows, is_internal};
+use kv_web::RepeatedRead;
+use tonic::Extensions;
 
 use super::{Served, Server};
 use crate::requests::{self, observations};
@@ -44,8 +46,14 @@ impl Server {
 
     /// Like [`Self::for_client`], and also charges the responses to the connection that will read them.
     #[must_use]
-    pub fn for_connection(&self, peer: Option<&Peer>) -> Self {
-        Self { client_address: Peer::ip(peer), reader: Some(peer.map_or(0, Peer::client)), ..self.clone() }
+    pub fn for_connection(&self, extensions: &Extensions) -> Self {
+        let peer = extensions.get();
+        Self {
+            client_address: Peer::ip(peer),
+            reader: Some(peer.map_or(0, Peer::client)),
+            is_repeated_read: extensions.get::<RepeatedRead>().is_some(),
+            ..self.clone()
+        }
     }
 
     /// Records a successful request if it is noteworthy or sampled, and then hides a scan's cost from users.

@@ -115,7 +115,7 @@ macro_rules! answer {
     ($api:ident, $request:ident, $kind:ident) => {{
         let grpc = grpc_timeout(&$request);
         let caller = caller(&$request);
-        let server = $api.server.for_connection($request.extensions().get());
+        let server = $api.server.for_connection($request.extensions());
         match server.call(&caller, traced($request.map(Call::$kind)), grpc).await? {
             (Reply::$kind(response), charge) => {
                 let mut response = Response::new(response);
@@ -200,7 +200,7 @@ impl KvService for KvApi {
     ) -> Result<Response<Self::ScanStreamStream>, Status> {
         let grpc = grpc_timeout(&request);
         let caller = caller(&request);
-        let server = self.server.for_connection(request.extensions().get());
+        let server = self.server.for_connection(request.extensions());
         let request = request.into_inner();
         requests::scan::check_stream(&request, self.server.shared().cluster_id(), grpc)?;
         let first = Pages {
@@ -262,7 +262,7 @@ impl KvApi {
         if let Some(receipts) = request.extensions().get::<Arc<Receipts>>() {
             receipts.subscribe(&outbound);
         }
-        let server = self.server.for_connection(request.extensions().get());
+        let server = self.server.for_connection(request.extensions());
         let inbound = request.into_inner();
         let limits = self.limits;
         let stop = self.stop.clone();

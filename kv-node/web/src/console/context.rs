@@ -1,16 +1,14 @@
 //! The context for rendering one console page: the user, the URL's query parameters and the cluster summary.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use bytes::Bytes;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::{GetCallerRequest, GetCallerResponse, Grant, Verb};
-use tokio::sync::oneshot;
 
-use crate::call::{Call, DeferredBody};
+use crate::call::Call;
 use crate::problem::Problem;
-use crate::responses::{self, SMALL_BYTES, not_encoded};
+use crate::responses::{self, SMALL_BYTES};
 use crate::summary::{Cache, Summary};
 use crate::url;
 
@@ -54,18 +52,9 @@ impl PageContext {
         if bytes <= SMALL_BYTES {
             return Ok(render(self));
         }
-        let (sender, rendered) = oneshot::channel();
-        let job = Mutex::new(Some((render, self.clone(), sender)));
-        let encode = Arc::new(move || {
-            if let Some((render, context, sender)) = job.lock().ok().and_then(|mut job| job.take()) {
-                // The request may have timed out.
-                let _ = sender.send(render(&context));
-            }
-            Bytes::new()
-        });
         let owner = self.call.shared.node.owner(&self.call.head.extensions, Some(self.keyspace()));
-        responses::encode(&self.call, owner.tenant, DeferredBody { bytes, encode }).await?;
-        Ok(rendered.await.map_err(|_| not_encoded())?)
+        let context = self.clone();
+        responses::encode_by_deadline(&self.call, owner.tenant, bytes, move || render(&context)).await
     }
 
     /// Like [`Self::render`], for keys and values. They are charged to the memory account while they wait.
@@ -178,12 +167,13 @@ impl PageContext {
 mod tests {
     use std::thread;
 
+    use bytes::Bytes;
     use futures::stream::BoxStream;
     use kv_memory::{Account, Class};
     use tonic::{Request, Status};
 
     use super::*;
-    use crate::call::{Node, Shared};
+    use crate::call::{EncodingJob, Node, Shared};
 
     /// Encodes on another thread, and serves no call.
     struct EncodingNode;
@@ -202,8 +192,8 @@ mod tests {
             Err(Status::unimplemented(path))
         }
 
-        async fn encode(&self, _: u32, body: DeferredBody) -> Option<Bytes> {
-            thread::scope(|scope| scope.spawn(|| (body.encode)()).join().ok())
+        async fn encode(&self, _: u32, _: usize, job: EncodingJob) {
+            thread::scope(|scope| scope.spawn(job).join().unwrap());
         }
 
         fn answers_to(&self, _: &str) -> bool {

@@ -269,8 +269,8 @@ impl Events {
         while self.left > 0 {
             let event = match self.commit() {
                 Some(large) if large.bytes > SMALL_BYTES => {
-                    let encoded = self.call.shared.node.encode(self.call.owner().tenant, large).await;
-                    Some(encoded.ok_or_else(responses::not_encoded)?)
+                    let tenant = self.call.owner().tenant;
+                    Some(responses::encode(&self.call, tenant, large.bytes, move || (large.encode)()).await?)
                 }
                 small => small.map(|small| (small.encode)()),
             };
