@@ -4,6 +4,7 @@ import json
 import os
 import re
 import subprocess
+from functools import partial
 from urllib.parse import quote
 
 from playwright.sync_api import expect
@@ -69,15 +70,21 @@ class Data(WithUsers):
         self.assert_tree("All keys", "user: 2", "1: 1", "2: 1")
         expect(self.page.locator("#keys a")).to_have_text(["user:1:cart", "user:2:cart"])
 
+    def complete_counts(self, keyspace: str, before: str) -> None:
+        self.open(f"keys?keyspace={keyspace}&prefix=")
+        self.assertRegex(" ".join(self.page.locator("main").inner_text().split()), before)
+        self.check_layout(f"tree-{keyspace}")
+        self.press("Count all")
+        expect(self.page.locator("[data-count]")).to_be_enabled()
+        self.assertEqual(self.page.locator("#toast").text_content(), "")
+
     def test_large_counts_are_marked_until_they_are_completed(self) -> None:
         self.log_in("ann", "keys")
-        for kind, before in {"hash": "sample of", "range": "a/ 1,000+ b/ 100"}.items():
+        for kind, before in {"hash": r"b/ \d+\+ Found in a sample of", "range": r"a/ 1,000\+ b/ 100 "}.items():
             self.create(kind, f"--{kind}")
             self.put(kind, [f"a/{number}" for number in range(MANY_KEYS)] + [f"b/{number}" for number in range(100)])
-            self.open(f"keys?keyspace={kind}&prefix=")
-            self.assert_shows(".browser", before)
-            self.check_layout(f"tree-{kind}")
-            self.press("Count all")
+            # Scans also end by time, so a busy node shows other counts or misses b/. This page never refreshes itself.
+            until(partial(self.complete_counts, kind, before))
             self.assert_tree(f"All keys {MANY_KEYS + 100:,}", f"a/ {MANY_KEYS:,}", "b/ 100")
 
     def test_a_small_keyspace_does_not_look_empty(self) -> None:
