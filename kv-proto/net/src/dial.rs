@@ -176,7 +176,7 @@ async fn connect(endpoint: &Endpoint, settings: Settings<'_>) -> Result<Channel,
         async move {
             let host = uri.host().ok_or(std::io::ErrorKind::InvalidInput)?.to_owned();
             let port = uri.port_u16().ok_or(std::io::ErrorKind::InvalidInput)?;
-            let stream = turmoil::net::TcpStream::connect((host, port)).await?;
+            let stream = crate::simulated::connect(host, port).await?;
             Ok::<_, std::io::Error>(watch.wrap(stream))
         }
     });

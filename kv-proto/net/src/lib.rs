@@ -6,6 +6,8 @@ pub mod compression;
 pub mod names;
 pub mod dial;
 pub mod listen;
+#[cfg(feature = "sim")]
+pub mod simulated;
 pub mod tls;
 pub mod pacer;
 pub mod watchdog;

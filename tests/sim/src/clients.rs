@@ -9,20 +9,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use bytes::Bytes;
 use kv_checkers::history::{ApplyStatus, Call, Mode, Outcome};
 use kv_client::admin::pb::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_client::{Client, Keyspace, Timestamp, Transaction};
-use kv_net::dial::{Settings, dial};
-use kv_proto::errors::ServiceError;
-use kv_proto::pb::v1 as pb;
-use kv_proto::pb::v1::kv_service_client::KvServiceClient;
+use kv_workloads::node_client::NodeClient;
 use kv_workloads::recorder::Attempt;
 use kv_workloads::{calls, transactions};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use tokio::time::{sleep, timeout};
-use tonic::transport::Channel;
+use tokio::time::sleep;
+use tonic::metadata::MetadataMap;
 
 use crate::environment::{REQUEST_TIMEOUT, connect};
 use crate::node::{PORT, name};
@@ -30,8 +26,6 @@ use crate::plan::{Plan, RANGE_KEYSPACE};
 use crate::times;
 use crate::world::World;
 
-/// Longer than the latency of the slowest link.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How often a silent client checks the state of the run.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The process of the reads in [`check_availability`].
@@ -43,7 +37,7 @@ const SCANNED: &str = "{scanned}";
 pub(crate) async fn run(world: World, number: usize) -> turmoil::Result {
     let mut client = RegisterClient {
         keyspace: connect(&world)?.keyspace(world.plan.keyspace()),
-        plain: (number < world.plan.plain_clients).then(PlainWriter::default),
+        plain: (number < world.plan.plain_clients).then(|| plain_client(&world.plan, 0)),
         process: number as u64,
         rng: StdRng::seed_from_u64(world.plan.seed ^ (0xc11e_0000 + number as u64)),
         written: 0,
@@ -69,7 +63,8 @@ async fn call(world: &World, keyspace: &Keyspace, process: u64, call: Call) -> O
 struct RegisterClient {
     world: World,
     keyspace: Keyspace,
-    plain: Option<PlainWriter>,
+    /// Sends the writes of a plain client, which moves to a random node after a failure.
+    plain: Option<NodeClient>,
     process: u64,
     rng: StdRng,
     written: u64,
@@ -107,13 +102,14 @@ impl RegisterClient {
     async fn write(&mut self, key: &str) {
         let value = self.value();
         let write = Call::Write { key: key.to_owned(), value: value.clone() };
-        match &mut self.plain {
-            Some(plain) => {
-                let put = plain.put(&self.world.plan, &mut self.rng, key, &value);
-                self.world.recorder.record(self.process, &write, put).await
-            }
-            None => call(&self.world, &self.keyspace, self.process, write).await,
+        let Some(plain) = &mut self.plain else {
+            call(&self.world, &self.keyspace, self.process, write).await;
+            return;
         };
+        let outcome = self.world.recorder.record(self.process, &write, plain.put(key, &value)).await;
+        if outcome.apply_status() != ApplyStatus::Applied {
+            *plain = plain_client(&self.world.plan, self.rng.random_range(0..self.world.plan.nodes));
+        }
     }
 
     /// Writes a key with a short TTL, and checks that it does not reappear. Clocks are wrong here, so the time of its
@@ -178,44 +174,8 @@ impl RegisterClient {
     }
 }
 
-/// Sends unary writes to one node, and moves to a random node after a failure.
-#[derive(Default)]
-struct PlainWriter {
-    node: usize,
-    service: Option<KvServiceClient<Channel>>,
-}
-
-impl PlainWriter {
-    async fn put(&mut self, plan: &Plan, rng: &mut StdRng, key: &str, value: &str) -> Outcome {
-        let Some(mut service) = self.service().await else {
-            self.node = rng.random_range(0..plan.nodes);
-            return Outcome::NotApplied { reason: "no connection".to_owned() };
-        };
-        let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
-        let header = pb::RequestHeader {
-            keyspace: plan.keyspace().to_owned(),
-            timeout_ms: u32::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u32::MAX),
-            wrong_node: pb::WrongNode::Redirect.into(),
-            ..pb::RequestHeader::default()
-        };
-        let put = pb::PutRequest { header: Some(header), key: bytes(key), value: bytes(value), ..Default::default() };
-        let response = timeout(REQUEST_TIMEOUT, service.put(put)).await;
-        if let Ok(Ok(response)) = response {
-            return Outcome::Written { version: response.into_inner().commit_timestamp };
-        }
-        (self.node, self.service) = (rng.random_range(0..plan.nodes), None);
-        let Ok(Err(status)) = response else { return Outcome::Unknown { reason: "no answer".to_owned() } };
-        let error = ServiceError::from_status(&status);
-        calls::failure(error.outcome(), error.to_string())
-    }
-
-    async fn service(&mut self) -> Option<KvServiceClient<Channel>> {
-        if self.service.is_none() {
-            let settings = Settings { within: Some(CONNECT_TIMEOUT), ..Default::default() };
-            self.service = dial(&format!("{}:{PORT}", name(self.node)), settings).await.ok().map(KvServiceClient::new);
-        }
-        self.service.clone()
-    }
+fn plain_client(plan: &Plan, node: usize) -> NodeClient {
+    NodeClient::new(format!("{}:{PORT}", name(node)), plan.keyspace(), MetadataMap::new())
 }
 
 async fn create_range_keyspace(client: &Client) -> Result<(), kv_client::Error> {

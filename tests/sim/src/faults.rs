@@ -12,6 +12,8 @@
 mod scenarios;
 mod copies;
 mod required;
+mod resets;
+mod network;
 mod admin_calls;
 
 use std::collections::BTreeMap;
@@ -27,7 +29,9 @@ use turmoil::Sim;
 
 pub(crate) use self::admin_calls::{AdminCall, send_admin_calls};
 use self::copies::{Copied, CopyPlacement};
+use self::network::Network;
 use self::required::Required;
+use self::resets::ResetScope;
 use self::scenarios::Scenario;
 use crate::node::{self, name};
 use crate::plan::Kind;
@@ -73,6 +77,7 @@ const UPGRADE_DURATION_MS: u64 = 7_000;
 /// The active faults, and the time of the next one.
 pub(crate) struct Faults {
     world: World,
+    network: Network,
     rng: StdRng,
     next: u64,
     ends: BTreeMap<(u64, u64), End>,
@@ -96,6 +101,7 @@ impl Faults {
         let (orders, receiver) = mpsc::channel(CALLS_MAX);
         let faults = Self {
             rng: StdRng::seed_from_u64(world.plan.seed ^ 0xfa17),
+            network: Network::install(world),
             next: 0,
             ends: BTreeMap::new(),
             last_end_id: 0,
@@ -123,7 +129,7 @@ impl Faults {
         if self.world.plan.is_full() {
             self.begin_required(sim, now);
         }
-        if now < self.next {
+        if now < self.next || self.act.as_ref().is_some_and(Scenario::excludes_random_faults) {
             return;
         }
         if std::mem::take(&mut self.is_upgrade_due) {
@@ -161,6 +167,7 @@ impl Faults {
             }
         }
         self.act = None;
+        self.network.heal();
         self.end_copied(sim);
         self.world.state.lock().only_reads = false;
         let all = self.everyone();
@@ -182,8 +189,12 @@ impl Faults {
     }
 
     fn after(&mut self, now: u64, range: std::ops::Range<u64>, end: End) {
-        self.last_end_id += 1;
         let at = now + self.rng.random_range(range);
+        self.end_at(at, end);
+    }
+
+    fn end_at(&mut self, at: u64, end: End) {
+        self.last_end_id += 1;
         self.ends.insert((at, self.last_end_id), end);
     }
 
@@ -198,8 +209,7 @@ impl Faults {
                 if self.is_down(node) {
                     return false;
                 }
-                self.crash(sim, node);
-                self.after(now, 20..3_000, End::Start(node));
+                self.crash_for(sim, node, now, 20..3_000);
             }
             Kind::PowerLoss => {
                 for node in 0..nodes {
@@ -285,8 +295,7 @@ impl Faults {
             }
             Kind::CrashLeader => {
                 let Some((node, _)) = self.leader() else { return false };
-                self.crash(sim, node);
-                self.after(now, 1..1_500, End::Start(node));
+                self.crash_for(sim, node, now, 1..1_500);
             }
             Kind::CutLeader => {
                 let Some((node, _)) = self.leader() else { return false };
@@ -294,6 +303,10 @@ impl Faults {
                 pairs(&one, &rest).for_each(|(one, other)| sim.partition(one, other));
                 self.after(now, 50..3_000, End::Repair(one, rest));
             }
+            Kind::ResetOne => return self.begin_reset(ResetScope::OneFollower, now),
+            Kind::ResetPeers => return self.begin_reset(ResetScope::Peers, now),
+            Kind::ResetAll => return self.begin_reset(ResetScope::PeersAndClients, now),
+            Kind::Depose => return self.act.is_none() && self.begin_depose(sim, now),
             Kind::FastRestart => return self.act.is_none() && self.begin_fast_restart(now),
             Kind::FigureEight => return self.act.is_none() && self.begin_figure_eight(sim, now),
             Kind::OldDisk => return self.begin_copied(sim, now, node, CopyPlacement::SameMachine),

@@ -1,4 +1,4 @@
-//! The operator of a full seed: finishes the upgrade, and splits and merges shards for as long as the load runs.
+//! The operator: finishes the upgrade, splits and merges shards, and switches fast failover while the load runs.
 //!
 //! Invariants: a change counts once the catalog shows it as done, not when it is requested.
 //!
@@ -12,8 +12,10 @@ use kv_client::Client;
 use kv_node::catalog::view::{CatalogView, layout};
 use kv_proto::ids::{KeyspaceId, SYSTEM_KEYSPACE};
 use kv_proto::keys::{self, Layout};
-use kv_proto::levels::NEWEST;
-use kv_proto::pb::admin::v1::{ActionKind, ActionState, FinishUpgradeRequest, MergeShardsRequest, SplitShardRequest};
+use kv_proto::levels::{FAST_FAILOVER, NEWEST};
+use kv_proto::pb::admin::v1::{
+    ActionKind, ActionState, FinishUpgradeRequest, MergeShardsRequest, SplitShardRequest, UpdateKeyspaceRequest,
+};
 use kv_workloads::environment::Phase;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -25,15 +27,40 @@ use crate::plan::RANGE_KEYSPACE;
 use crate::world::World;
 
 const STEP_INTERVAL_MS: std::ops::Range<u64> = 200..1_800;
+const SWITCH_INTERVAL_MS: std::ops::Range<u64> = 100..8_000;
 const UPGRADE_INTERVAL: Duration = Duration::from_millis(300);
 /// A keyspace with this many shards is not split further.
 const SHARDS_MAX: usize = 3;
 
-/// Runs until the load is over.
+/// Upgrades and reshards the cluster of a full seed until the load is over.
 pub(crate) async fn run(world: World) -> turmoil::Result {
     let client = connect(&world)?;
     tokio::join!(upgrade(&world, &client), reshard(&world, &client));
     Ok(())
+}
+
+/// Turns fast failover on and off until the load is over: each time in the keyspace of the register clients, and in
+/// about half of the others, the catalog's included.
+pub(crate) async fn switch_failover(world: World) -> turmoil::Result {
+    let client = connect(&world)?;
+    let mut rng = world.plan.rng("fast failover");
+    loop {
+        sleep(Duration::from_millis(rng.random_range(SWITCH_INTERVAL_MS))).await;
+        let Some(view) = world.catalog().filter(|view| view.feature_levels().0 >= FAST_FAILOVER) else { continue };
+        for keyspace in &view.catalog().keyspaces {
+            if world.state.lock().phase != Phase::Load {
+                return Ok(());
+            }
+            if keyspace.name == world.plan.keyspace() || rng.random_bool(0.5) {
+                let fast_failover = Some(!keyspace.fast_failover);
+                let request =
+                    UpdateKeyspaceRequest { name: keyspace.name.clone(), fast_failover, ..Default::default() };
+                let switched = client.admin().latest().update_keyspace(request).await.map(drop);
+                tracing::info!(keyspace = %keyspace.name, ?fast_failover, ?switched, "switch");
+                world.state.lock().completed.switches += u64::from(switched.is_ok());
+            }
+        }
+    }
 }
 
 async fn upgrade(world: &World, client: &Client) {

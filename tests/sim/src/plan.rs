@@ -49,6 +49,14 @@ pub(crate) enum Kind {
     CrashLeader,
     /// The leader of a shard is partitioned from all other nodes, but not from clients.
     CutLeader,
+    /// The connections between a leader and one follower are closed, and cannot be reopened for a while.
+    ResetOne,
+    /// Like [`Kind::ResetOne`], with all other nodes. Clients still reach the leader.
+    ResetPeers,
+    /// Like [`Kind::ResetOne`], with all other nodes and all gRPC clients.
+    ResetAll,
+    /// A leader is replaced after a false reset, while it gets lease reads: see `scenarios`.
+    Depose,
     /// Followers restart at once while their leader holds a lease: see `scenarios`.
     FastRestart,
     /// An uncommitted entry is truncated at one replica and committed by another: see `scenarios`.
@@ -100,6 +108,9 @@ impl Kind {
         Self::Silence,
     ];
 
+    /// The faults that close the connections of a live leader.
+    pub(crate) const FALSE_RESETS: [Self; 3] = [Self::ResetOne, Self::ResetPeers, Self::ResetAll];
+
     /// The name in a seed's record.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -119,6 +130,10 @@ impl Kind {
             Self::Drift => "drift",
             Self::CrashLeader => "crash_leader",
             Self::CutLeader => "cut_leader",
+            Self::ResetOne => "reset_one",
+            Self::ResetPeers => "reset_peers",
+            Self::ResetAll => "reset_all",
+            Self::Depose => "depose",
             Self::FastRestart => "fast_restart",
             Self::FigureEight => "figure_eight",
             Self::OldDisk => "old_disk",
@@ -145,7 +160,7 @@ pub(crate) enum Shape {
     Churn,
     /// Slow disks lose many unsynced writes at power cuts.
     LostTail,
-    /// Leases against fast restarts and against clocks that run at different speeds.
+    /// Leases against fast restarts, false resets and clocks that run at different speeds.
     Leases,
     /// Clocks that jump by minutes and run at different speeds.
     Clocks,
@@ -272,10 +287,14 @@ pub(crate) struct Plan {
 const WATCHED: u64 = 1 << 48;
 
 /// Seeds from here on may boot nodes with wrong clocks. Lower seeds keep their plans.
-pub(crate) const WRONG_BOOTS: u64 = 1 << 49;
+const WRONG_BOOTS: u64 = 1 << 49;
 
-/// Seeds from here on are [full](Plan::is_full), and fresh ones are drawn from here. Lower seeds keep their plans.
+/// Seeds from here on are [full](Plan::is_full). Lower seeds keep their plans.
 pub(crate) const FULL: u64 = 1 << 50;
+
+/// Seeds from here on [have resets](Plan::has_resets), and are full from `RESETS + FULL` on. All fresh seeds are drawn
+/// from these. Lower seeds keep their plans.
+pub(crate) const RESETS: u64 = 1 << 51;
 
 /// The range keyspace of a full seed.
 pub(crate) const RANGE_KEYSPACE: &str = "ordered";
@@ -296,7 +315,13 @@ impl Plan {
 
     /// Whether the seed has workloads, an upgrade, splits, merges, and the required faults besides its shape.
     pub(crate) fn is_full(&self) -> bool {
-        self.seed >= FULL
+        (FULL..RESETS).contains(&self.seed) || self.seed >= RESETS + FULL
+    }
+
+    /// Whether the seed may have false resets and silent crashes, and switches fast failover. An upgrade ends only in a
+    /// full seed, so other seeds with one never reach the feature level.
+    pub(crate) fn has_resets(&self) -> bool {
+        self.seed >= RESETS && (self.is_full() || !self.upgrades)
     }
 
     /// Whether encryption at rest is turned on during the run.
@@ -360,6 +385,15 @@ impl Plan {
             plan.upgrades = true;
             // From the previous level, most features are in use during the upgrade.
             plan.old_level = if rng.random_bool(0.6) { NEWEST - 1 } else { rng.random_range(FIRST..NEWEST) };
+        }
+        if plan.has_resets() {
+            if shape == Shape::Leases {
+                plan.kinds.extend([Kind::Depose; 3]);
+                plan.kinds.extend(Kind::FALSE_RESETS);
+            } else if matches!(shape, Shape::Clocks | Shape::Any) {
+                let kinds = Kind::FALSE_RESETS.into_iter().chain([Kind::Depose]);
+                plan.kinds.extend(kinds.filter(|_| rng.random_bool(0.25)));
+            }
         }
         if plan.encrypts() {
             // A node with an empty disk needs TLS to join, which is not simulated.

@@ -119,6 +119,9 @@ impl Run {
         if self.world.plan.is_full() {
             self.sim.client("operator", operator::run(self.world.clone()));
         }
+        if self.world.plan.has_resets() {
+            self.sim.client("switcher", operator::switch_failover(self.world.clone()));
+        }
         let end = self.now + self.world.plan.ticks;
         while self.now < end {
             faults.tick(&mut self.sim, self.now);
@@ -330,6 +333,7 @@ impl Run {
         faults.extend([
             ("splits_done", completed.splits.len() as u64),
             ("merges_done", completed.merges.len() as u64),
+            ("switches_done", completed.switches),
             ("upgrades_done", u64::from(completed.is_upgraded)),
         ]);
         let mut judged = BTreeMap::from([

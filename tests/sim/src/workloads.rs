@@ -18,11 +18,11 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use futures::future::LocalBoxFuture;
 use kv_workloads::context::{Context, Judgement};
-use kv_workloads::registry;
+use kv_workloads::registry::{self, lease_reads};
 
 use self::backup_operator::BackupOperator;
 use crate::node::{REDIS, REDIS_SHARE};
-use crate::plan::{BULK, BULK_SHARE, ENCRYPTION, ENCRYPTION_SHARE, Plan};
+use crate::plan::{BULK, BULK_SHARE, ENCRYPTION, ENCRYPTION_SHARE, Kind, Plan};
 use crate::world::World;
 
 /// Like [`registry::Workload`], with access to the simulated world.
@@ -53,7 +53,16 @@ fn shares() -> impl Iterator<Item = (&'static str, f64)> {
 
 /// Returns the names of a seed's workloads. Adding a workload does not change which of the others are chosen.
 pub(crate) fn chosen(plan: &Plan) -> impl Iterator<Item = &'static str> {
-    shares().filter(|(name, share)| plan.draws(name, *share)).map(|(name, _)| name)
+    shares().filter(|(name, share)| is_chosen(plan, name, *share)).map(|(name, _)| name)
+}
+
+fn is_chosen(plan: &Plan, name: &str, share: f64) -> bool {
+    let is_drawn = plan.draws(name, share);
+    if name == lease_reads::NAME {
+        plan.has_resets() && (is_drawn || plan.kinds.contains(&Kind::Depose))
+    } else {
+        is_drawn
+    }
 }
 
 /// Returns the names of the workloads that a seed runs in full, and of their optional parts.

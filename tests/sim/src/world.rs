@@ -62,6 +62,8 @@ pub(crate) struct Completed {
     pub(crate) splits: BTreeSet<u64>,
     pub(crate) merges: BTreeSet<u64>,
     pub(crate) is_upgraded: bool,
+    /// How often fast failover was turned on or off.
+    pub(crate) switches: u64,
 }
 
 impl Completed {
@@ -256,7 +258,8 @@ fn runtime_number(id: Id) -> u64 {
 }
 
 impl State {
-    fn node(&self) -> Option<usize> {
+    /// The machine whose code is executing, or `None` for a client.
+    pub(crate) fn node(&self) -> Option<usize> {
         self.runtimes.get(&runtime_number(Handle::try_current().ok()?.id())).copied()
     }
 

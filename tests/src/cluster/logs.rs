@@ -1,4 +1,4 @@
-//! Finds unexpected lines in the nodes' logs.
+//! Searches the nodes' logs, above all for unexpected lines.
 //!
 //! Invariants: every WARN or ERROR line and every unstructured line (a panic, a sanitizer report) is unexpected, unless
 //! it matches a pattern of the test or, in the gate, a slow machine alone can cause it.
@@ -7,6 +7,8 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+
+use crate::servers::node::NodeProcess;
 
 /// Warnings that a busy CPU causes in a healthy cluster. The long tier, which has the machine to itself, does not allow
 /// them. The second wording is that of released builds, which upgrade tests run.
@@ -28,8 +30,17 @@ pub fn unexpected(log: &Path, expected: &[String]) -> Result<Vec<String>> {
 
 /// Whether a line of the log contains `part`.
 pub fn contains(log: &Path, part: &str) -> Result<bool> {
+    Ok(count(log, part)? > 0)
+}
+
+/// Counts the early elections in the logs of these nodes. Unlike the metric, a log outlives its process.
+pub fn early_elections<'a>(nodes: impl Iterator<Item = &'a NodeProcess>) -> Result<usize> {
+    nodes.map(|node| count(&node.log(), "early election")).sum()
+}
+
+fn count(log: &Path, part: &str) -> Result<usize> {
     let text = fs::read_to_string(log).with_context(|| format!("reading {}", log.display()))?;
-    Ok(text.lines().any(|line| line.contains(part)))
+    Ok(text.lines().filter(|line| line.contains(part)).count())
 }
 
 fn is_alarming(line: &str) -> bool {

@@ -111,7 +111,7 @@ pub(crate) fn client(endpoints: &[String]) -> ClientBuilder {
     load_client(endpoints).timeout(kv_tier::limit(REQUEST_TIMEOUT))
 }
 
-/// Creates the range keyspace [`ORDERED`].
+/// Creates the range keyspace [`ORDERED`]. Unlike the default keyspace, it starts without fast failover.
 pub async fn prepare(mut admin: Admin) -> Result<()> {
     let request = CreateKeyspaceRequest {
         name: ORDERED.to_owned(),
@@ -119,6 +119,7 @@ pub async fn prepare(mut admin: Admin) -> Result<()> {
         retention_seconds: 3600,
         split_keys: vec!["m".into()],
         shards: 2,
+        fast_failover: Some(false),
         ..CreateKeyspaceRequest::default()
     };
     admin.create_keyspace(request).await

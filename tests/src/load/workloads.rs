@@ -86,12 +86,12 @@ impl Environment for RealCluster {
         self.endpoints.clone()
     }
 
-    /// The limited role of a secure storm may write any key only in the range keyspace, so all workloads use that one.
     fn connect(&self, kind: KeyspaceKind) -> Result<Keyspace> {
-        let secured = self.endpoints.first().and_then(|address| secured::of(address));
-        let is_limited = secured.is_some_and(|secured| secured.load_key.is_some());
-        let name = if kind == KeyspaceKind::Range || is_limited { ORDERED } else { "default" };
-        Ok(mixed::client(&self.endpoints).build_lazy()?.keyspace(name))
+        Ok(mixed::client(&self.endpoints).build_lazy()?.keyspace(keyspace_name(&self.endpoints, kind)))
+    }
+
+    fn api_key(&self) -> Option<String> {
+        load_key(&self.endpoints)
     }
 
     fn connect_etcd(&self, node: usize) -> BoxFuture<'_, Result<EtcdClient>> {
@@ -101,6 +101,16 @@ impl Environment for RealCluster {
             Ok(EtcdClient::new(endpoint.initial_stream_window_size(ETCD_WINDOW_BYTES).connect().await?))
         })
     }
+}
+
+fn load_key(endpoints: &[String]) -> Option<String> {
+    secured::of(endpoints.first()?)?.load_key
+}
+
+/// The keyspace of workloads that ask for this kind. The limited role of a secure storm may write any key only in the
+/// range keyspace, so all its workloads use that one.
+pub(crate) fn keyspace_name(endpoints: &[String], kind: KeyspaceKind) -> &'static str {
+    if kind == KeyspaceKind::Range || load_key(endpoints).is_some() { ORDERED } else { "default" }
 }
 
 /// The running workloads of a storm.

@@ -10,10 +10,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::ids::{KeyspaceId, SYSTEM_KEYSPACE};
+use kv_proto::keys::{self, Layout};
 use kv_proto::pb::admin::v1::{
     MergeShardsRequest, MoveReplicaRequest, ShardListing, SplitShardRequest, TransferLeaderRequest,
+    UpdateKeyspaceRequest,
 };
+use kv_workloads::environment::KeyspaceKind;
+use kv_workloads::registry::lease_reads;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::timeout;
@@ -24,6 +28,8 @@ use crate::cluster::Cluster;
 use crate::faults::clock::{self, ClockFault};
 use crate::faults::network::Network;
 use crate::faults::network::rules::{Link, Party, Rule};
+use crate::load::mixed::ORDERED;
+use crate::load::workloads::keyspace_name;
 
 /// Far beyond `clock_offset_max`.
 const CLOCK_JUMP_MS: i64 = 600_000;
@@ -114,6 +120,19 @@ pub(super) async fn begin(
             }
             Ok(Some(None))
         }
+        Kind::ResetOne => match follower_of(cluster, number, keyspace, random).await {
+            Some(follower) => sever(cluster, number, &[Party::Node(follower)], random),
+            None => Ok(None),
+        },
+        Kind::ResetPeers => {
+            let leader = match keyspace {
+                "" => leader_of_lease_reads(cluster).await,
+                keyspace => busiest_leader(cluster, keyspace).await,
+            };
+            leader.map_or(Ok(None), |leader| sever(cluster, leader, &peers(cluster, leader), random))
+        }
+        Kind::ResetAll => sever(cluster, number, &[peers(cluster, number), vec![Party::Clients]].concat(), random),
+        Kind::SwitchFailover => Ok(switch_failover(cluster).await.map(|()| None)),
         Kind::FillDisk => match cluster.disk(number) {
             None => {
                 kv_tier::skip("the fault fill-disk needs the right to mount a tmpfs")?;
@@ -200,6 +219,16 @@ async fn restart(cluster: &mut Cluster, number: usize) -> Result<Option<Option<U
     Ok(Some(Some(Undo::Start(vec![number]))))
 }
 
+fn peers(cluster: &Cluster, number: usize) -> Vec<Party> {
+    (1..=cluster.nodes().count()).filter(|other| *other != number).map(Party::Node).collect()
+}
+
+/// Starts a false reset, after which new connections are either refused or get no answer.
+fn sever(cluster: &Cluster, number: usize, others: &[Party], random: &mut StdRng) -> Result<Option<Option<Undo>>> {
+    let rule = if random.random_bool(0.5) { Rule::refused() } else { Rule::blocked() };
+    Ok(Some(Some(Undo::Links(network(cluster)?.rules().sever(number, others, rule)))))
+}
+
 /// Returns the rule for each direction of each link that a network fault affects.
 fn links(kind: Kind, number: usize, nodes: usize) -> Vec<Link> {
     let victim = Party::Node(number);
@@ -223,7 +252,7 @@ fn links(kind: Kind, number: usize, nodes: usize) -> Vec<Link> {
             [out(rule), into(rule)].concat()
         }
         Kind::Refuse => {
-            let rule = Rule { refused: true, ..Rule::default() };
+            let rule = Rule::refused();
             [into(rule), clients(rule)].concat()
         }
         Kind::Jitter => {
@@ -241,6 +270,10 @@ fn links(kind: Kind, number: usize, nodes: usize) -> Vec<Link> {
         | Kind::ClockDrift
         | Kind::HalfOpen
         | Kind::Reset
+        | Kind::ResetOne
+        | Kind::ResetPeers
+        | Kind::ResetAll
+        | Kind::SwitchFailover
         | Kind::FillDisk
         | Kind::Transfer
         | Kind::Move
@@ -275,6 +308,29 @@ pub(super) async fn busiest_leader(cluster: &Cluster, keyspace: &str) -> Option<
     }
     let (leader, _) = led.into_iter().max_by_key(|(_, shards)| *shards)?;
     usize::try_from(leader).ok().filter(|leader| (1..=cluster.nodes().count()).contains(leader))
+}
+
+/// Returns the node that leads the shard with the key of the workload `lease_reads`.
+async fn leader_of_lease_reads(cluster: &Cluster) -> Option<usize> {
+    let keyspace = keyspace_name(&cluster.endpoints(), KeyspaceKind::Hash);
+    let layout = if keyspace == ORDERED { Layout::Range } else { Layout::Hash };
+    let holds_key = |listing: &ShardListing| {
+        listing.shard.as_ref().is_some_and(|shard| {
+            let key = keys::encode(KeyspaceId(shard.keyspace_id), layout, lease_reads::KEY.as_bytes());
+            shard.start <= key && (shard.end.is_empty() || key < shard.end)
+        })
+    };
+    let listing = shards(cluster, keyspace).await?.into_iter().find(holds_key)?;
+    usize::try_from(leader_of(&listing)?).ok()
+}
+
+/// Returns a random node that follows node `leader` in a shard.
+async fn follower_of(cluster: &Cluster, leader: usize, keyspace: &str, random: &mut StdRng) -> Option<usize> {
+    let leader = leader as u64;
+    let led = shards(cluster, keyspace).await?.into_iter().filter(|listing| leader_of(listing) == Some(leader));
+    let nodes = led.flat_map(|listing| listing.replicas).map(|replica| replica.node_id);
+    let followers: Vec<u64> = nodes.filter(|node| *node != leader).collect();
+    usize::try_from(choose(random, &followers)?).ok()
 }
 
 /// Returns a random element.
@@ -322,6 +378,19 @@ async fn merge(cluster: &Cluster, keyspace: &str, random: &mut StdRng) -> Option
     let listing = shards.get(random.random_range(0..shards.len().max(1)))?;
     let request = MergeShardsRequest { shard_id: listing.shard.as_ref()?.shard_id, epoch: 0 };
     request_change(cluster, async |mut admin| admin.service().merge_shards(request).await.is_ok()).await
+}
+
+async fn switch_failover(cluster: &Cluster) -> Option<()> {
+    request_change(cluster, async |mut admin| {
+        let mut has_switched = false;
+        for keyspace in admin.catalog().await.unwrap_or_default().keyspaces {
+            let fast_failover = Some(!keyspace.fast_failover);
+            let request = UpdateKeyspaceRequest { name: keyspace.name, fast_failover, ..Default::default() };
+            has_switched |= admin.service().update_keyspace(request).await.is_ok();
+        }
+        has_switched
+    })
+    .await
 }
 
 /// Sends a request to the first node that responds. A refusal, as when another action runs, counts as a skipped fault.

@@ -29,8 +29,8 @@ const VERSION: u32 = 1;
 /// A schedule ends with this time without faults, which exposes any lasting effect of the last one.
 const QUIET_END: Duration = Duration::from_secs(2);
 
-/// The mean interval between the starts of two faults.
-const MEAN_INTERVAL_SECONDS: f64 = 1.8;
+/// The mean interval between the starts of two faults. A minute must have room for every kind.
+const MEAN_INTERVAL_SECONDS: f64 = 1.5;
 
 /// The faults of one storm.
 #[derive(Clone, Debug, PartialEq)]
@@ -145,6 +145,16 @@ kinds! {
     Reset "reset" true 0.0;
     /// New connections to the node are closed at once.
     Refuse "refuse" true 4.0;
+    /// A false reset: the connections between the node and one of its followers are closed in both directions. New ones
+    /// are closed at once or get no answer.
+    ResetOne "reset-one" true 3.0;
+    /// A false reset between all other nodes and the leader that serves the workload `lease_reads`, or the busiest
+    /// leader of the schedule's keyspace. Clients still reach it.
+    ResetPeers "reset-peers" false 2.0;
+    /// A false reset between the node and all other nodes and clients.
+    ResetAll "reset-all" true 2.0;
+    /// Every keyspace with fast failover turns it off, and every other turns it on.
+    SwitchFailover "switch-failover" false 0.0;
     /// The node's filesystem is filled until it takes no writes.
     FillDisk "fill-disk" true 4.0;
     /// A shard's leadership is transferred to another replica.

@@ -25,6 +25,7 @@ use super::schedule::{Kind, Schedule};
 use crate::campaign::Campaign;
 use crate::clients::language::Language;
 use crate::cluster::Cluster;
+use crate::cluster::logs;
 use crate::cluster::replicas;
 use crate::cluster::settings::Settings;
 use crate::load::cache_reader::CacheReader;
@@ -56,6 +57,8 @@ pub struct Storm {
     pub skipped: usize,
     /// The faults that began while another was active.
     pub overlapping: usize,
+    /// The elections during the schedule that followed a closed connection instead of a timeout.
+    pub early_elections: usize,
     /// The time from the end of all faults until every shard accepted a write.
     pub served_after: Duration,
     /// The recovery times of the leaders that were killed after the schedule.
@@ -140,6 +143,7 @@ pub(super) async fn run_prepared(cluster: &mut Cluster, schedule: &Schedule, loa
     faults.run(cluster, schedule).await?;
     let under_faults =
         recorder.with(|history| history.operations.iter().filter(|operation| operation.complete.is_some()).count());
+    let early_elections = logs::early_elections(cluster.nodes())?;
     let served_after = faults.heal(cluster).await?;
     let mut leader_kills = vec![];
     for _ in 0..LEADER_KILLS {
@@ -161,6 +165,7 @@ pub(super) async fn run_prepared(cluster: &mut Cluster, schedule: &Schedule, loa
         injected,
         skipped,
         overlapping,
+        early_elections,
         served_after,
         leader_kills,
         verdict: verdict::judge(&history),
@@ -176,6 +181,7 @@ pub async fn inject_faults(cluster: &mut Cluster, schedule: &Schedule, campaign:
     let mut faults = Faults::new(schedule.seed, Arc::new(Recorder::new(schedule.seed)));
     faults.run(cluster, schedule).await?;
     campaign.describe(json!({"faults": by_name(&faults.injected), "overlapping": faults.overlapping}));
+    campaign.describe(json!({"early_elections": logs::early_elections(cluster.nodes())?}));
     faults.heal(cluster).await?;
     Ok(faults.injected.values().sum())
 }
@@ -245,6 +251,7 @@ impl Storm {
             "faults": by_name(&self.injected),
             "skipped": self.skipped,
             "overlapping": self.overlapping,
+            "early_elections": self.early_elections,
             "judged": judged,
             "undecided": undecided,
             "served_after_ms": milliseconds(self.served_after),
@@ -262,8 +269,8 @@ impl fmt::Display for Storm {
             self.injected.iter().map(|(kind, times)| format!("{} {times}", kind.name())).collect();
         writeln!(
             f,
-            "storm of seed {}, {} nodes, {:?}: {} faults ({}), {} skipped, {} overlapping; {} operations/s; \
-             every shard served {:?} after the heal and {:?} after a leader's death",
+            "storm of seed {}, {} nodes, {:?}: {} faults ({}), {} skipped, {} overlapping; {} early elections; \
+             {} operations/s; every shard served {:?} after the heal and {:?} after a leader's death",
             self.seed,
             self.nodes,
             self.length,
@@ -271,6 +278,7 @@ impl fmt::Display for Storm {
             faults.join(", "),
             self.skipped,
             self.overlapping,
+            self.early_elections,
             self.rate(),
             self.served_after,
             self.leader_kills.iter().map(|recovery| recovery.busy_client).collect::<Vec<_>>()

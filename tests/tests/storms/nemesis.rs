@@ -42,6 +42,12 @@ async fn boots_with_wrong_clocks_violate_no_guarantee() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: another storm; the gate's random storm draws from the same faults"]
+async fn false_resets_violate_no_guarantee() -> Result<()> {
+    run_storm("scheduled", Schedule::parse(include_str!("../../schedules/resets.txt"))?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn counters_and_range_calls_are_exact_in_a_storm_with_splits_and_merges() -> Result<()> {
     let _alone = gate::only_storm().await;
     let schedule = Schedule::random(kv_tier::seed(), 4, Duration::from_secs(kv_tier::choose(15, 60)));

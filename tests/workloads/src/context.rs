@@ -13,9 +13,11 @@ use kv_client::{Error, Keyspace};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
+use tonic::metadata::MetadataMap;
 
 use crate::environment::{Environment, KeyspaceKind, Phase, named_rng};
 use crate::etcd::EtcdClient;
+use crate::node_client::NodeClient;
 use crate::recorder::Recorder;
 
 /// How often a workload that waits checks the state of the run.
@@ -94,10 +96,24 @@ impl Context {
         self.environment.connect(KeyspaceKind::Range)
     }
 
+    /// The hash keyspace, through a new client.
+    pub fn hash_keyspace(&self) -> Result<Keyspace> {
+        self.environment.connect(KeyspaceKind::Hash)
+    }
+
     /// The range keyspace for half of the seeds and the hash keyspace for the others, through a new client.
     pub fn any_keyspace(&self) -> Result<Keyspace> {
         let is_range = named_rng(self.environment.seed(), &format!("{}/keyspace", self.name)).random_bool(0.5);
         self.environment.connect(if is_range { KeyspaceKind::Range } else { KeyspaceKind::Hash })
+    }
+
+    /// A client of the keyspace that calls only the node at this address.
+    pub fn node_client(&self, address: String, keyspace: &Keyspace) -> Result<NodeClient> {
+        let mut metadata = MetadataMap::new();
+        if let Some(key) = self.environment.api_key() {
+            metadata.insert("authorization", format!("Bearer {key}").parse()?);
+        }
+        Ok(NodeClient::new(address, keyspace.name(), metadata))
     }
 
     /// Connects to the etcd port of the node with this index in [`Context::addresses`].

@@ -56,6 +56,11 @@ pub trait Environment: Send + Sync {
     /// Creates a client for a keyspace of this kind. Other workloads use the same keyspace.
     fn connect(&self, kind: KeyspaceKind) -> Result<Keyspace>;
 
+    /// The API key that clients must send, if the cluster is secure.
+    fn api_key(&self) -> Option<String> {
+        None
+    }
+
     /// Connects to the etcd port of the node with this index in [`Environment::addresses`].
     fn connect_etcd(&self, node: usize) -> BoxFuture<'_, Result<EtcdClient>>;
 

@@ -18,5 +18,6 @@ pub mod transactions;
 pub mod watcher;
 pub mod etcd;
 pub mod resp;
+pub mod node_client;
 pub mod calls;
 pub mod recorder;

@@ -1,5 +1,5 @@
-//! The faults that every full seed has besides its random ones: a partition, a clock jump, compaction backlogs and a
-//! rolling upgrade.
+//! The faults that every full seed has besides its random ones: a partition, a clock jump, compaction backlogs, false
+//! resets and a rolling upgrade.
 //!
 //! Not here: raising the feature level, splits and merges (operator).
 
@@ -22,9 +22,12 @@ pub(super) struct Required {
 impl Required {
     fn draw(plan: &Plan, now: u64) -> Self {
         let mut rng = plan.rng("required faults");
-        let pending = [Kind::Partition, Kind::Clock, Kind::Backlog, Kind::Backlog]
-            .map(|kind| (now + rng.random_range(0..=plan.ticks * 4 / 5), kind));
-        Self { pending: pending.to_vec(), next_restart: now + rng.random_range(0..=plan.ticks / 5) }
+        let mut kinds = vec![Kind::Partition, Kind::Clock, Kind::Backlog, Kind::Backlog];
+        if plan.has_resets() {
+            kinds.extend(Kind::FALSE_RESETS);
+        }
+        let pending = kinds.into_iter().map(|kind| (now + rng.random_range(0..=plan.ticks * 4 / 5), kind)).collect();
+        Self { pending, next_restart: now + rng.random_range(0..=plan.ticks / 5) }
     }
 }
 

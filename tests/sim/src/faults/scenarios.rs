@@ -6,6 +6,9 @@
 //! - Figure 8 of the Raft paper, with five replicas: a leader and one follower are partitioned from the rest, and both
 //!   hold uncommitted entries. The rest elect a new leader, which overwrites those entries on the old leader only. Then
 //!   the follower is elected and commits them. The old leader must not have reported them to clients as not applied.
+//! - Depose: a false reset cuts a leader off from its peers, while clients keep sending it lease reads. The peers restart
+//!   beforehand, because they would ignore the hint after a recent false one. If they elect a successor while the
+//!   leader still trusts its lease, the leader serves stale reads.
 //!
 //! Invariants: only one act runs at a time. Its faults end with it, or in `Faults::heal`.
 //!
@@ -15,11 +18,16 @@ use kv_proto::ids::ShardId;
 use rand::RngExt as _;
 use turmoil::Sim;
 
+use super::resets::ResetScope;
 use super::{End, Faults, pairs};
 use crate::node::name;
 
 /// The act is abandoned if no new leader is elected within this time.
 const ELECTION_WAIT_MS: u64 = 3_000;
+/// Until restarted nodes follow their leader again.
+const REJOIN_MS: std::ops::Range<u64> = 900..1_400;
+/// Outlasts a lease.
+const DEPOSED_MS: std::ops::Range<u64> = 500..900;
 
 /// The current step of an act. The next step starts at `at`, in simulated milliseconds.
 #[derive(Clone, Debug)]
@@ -34,6 +42,17 @@ pub(super) enum Scenario {
     Overwrites { at: u64, cut: [usize; 2], new: usize, rest: Vec<usize> },
     /// At `at`, all links are healed.
     Last { at: u64 },
+    /// The peers of a leader have restarted. From `at` on, the leader's connections with them are reset.
+    Rejoining { at: u64 },
+    /// The leader is cut off until `at`.
+    Deposed { at: u64 },
+}
+
+impl Scenario {
+    /// Whether random faults must wait, because a false hint of theirs would make the nodes ignore the scenario's.
+    pub(super) fn excludes_random_faults(&self) -> bool {
+        matches!(self, Self::Rejoining { .. } | Self::Deposed { .. })
+    }
 }
 
 impl Faults {
@@ -76,6 +95,23 @@ impl Faults {
         true
     }
 
+    /// Starts to depose a leader, and ends the partitions and outages among the nodes. Returns false if it cannot start.
+    pub(super) fn begin_depose(&mut self, sim: &mut Sim<'_>, now: u64) -> bool {
+        if self.down.contains(&true) || self.copied.is_some() {
+            return false;
+        }
+        let Some((leader, _)) = self.leader_of_lease_reads() else { return false };
+        self.network.heal();
+        let nodes: Vec<String> = (0..self.down.len()).map(name).collect();
+        pairs(&nodes, &nodes).filter(|(one, other)| one < other).for_each(|(one, other)| sim.release(one, other));
+        for peer in (0..nodes.len()).filter(|node| *node != leader) {
+            self.crash(sim, peer);
+            self.after(now, 1..20, End::Start(peer));
+        }
+        self.act = Some(Scenario::Rejoining { at: now + self.rng.random_range(REJOIN_MS) });
+        true
+    }
+
     /// Advances the current act, if there is one, by one simulated millisecond.
     pub(super) fn act(&mut self, sim: &mut Sim<'_>, now: u64) {
         self.act = match self.act.take() {
@@ -109,6 +145,15 @@ impl Faults {
                 pairs(&all, &all).filter(|(one, other)| one < other).for_each(|(one, other)| sim.release(one, other));
                 None
             }
+            Some(Scenario::Rejoining { at }) if at <= now => match self.leader_of_lease_reads() {
+                Some((leader, shard)) => {
+                    let at = now + self.rng.random_range(DEPOSED_MS);
+                    self.reset(leader, shard, ResetScope::Peers, at);
+                    Some(Scenario::Deposed { at })
+                }
+                None => (now < at + ELECTION_WAIT_MS).then_some(Scenario::Rejoining { at }),
+            },
+            Some(Scenario::Deposed { at }) if at <= now => None,
             unchanged => unchanged,
         };
     }

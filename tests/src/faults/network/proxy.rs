@@ -87,7 +87,7 @@ async fn serve(stream: TcpStream, from: SocketAddr, node: Node) {
     let Ok(to) = stream.local_addr() else { return };
     let Ok(party) = node.owners.of(from, to).await else { return };
     let rules = node.rules.watch();
-    let disruptions = rules.borrow().disruptions(node.number);
+    let disruptions = rules.borrow().disruptions(party, node.number);
     let towards =
         Direction { rules: rules.clone(), traffic: node.traffic.clone(), from: party, to: Party::Node(node.number) };
     let back = Direction { from: towards.to, to: party, ..towards.clone() };
@@ -107,16 +107,16 @@ async fn serve(stream: TcpStream, from: SocketAddr, node: Node) {
         };
         tokio::select! {
             () = pumps => {}
-            () = disrupted(frozen, node.number, held) => {}
+            () = disrupted(frozen, party, node.number, held) => {}
         }
     };
     forward.await;
 }
 
 /// Returns when the connection must be closed: immediately after a reset, and [`FREEZE_DURATION`] after a freeze.
-async fn disrupted(mut rules: watch::Receiver<Table>, number: usize, before: Disruptions) {
-    let changed = rules.wait_for(|table| table.disruptions(number) != before).await;
-    let frozen = changed.is_ok_and(|table| table.disruptions(number).freezes != before.freezes);
+async fn disrupted(mut rules: watch::Receiver<Table>, from: Party, number: usize, before: Disruptions) {
+    let changed = rules.wait_for(|table| table.disruptions(from, number) != before).await;
+    let frozen = changed.is_ok_and(|table| table.disruptions(from, number).freezes != before.freezes);
     if frozen {
         sleep(FREEZE_DURATION).await;
     }

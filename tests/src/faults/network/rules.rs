@@ -35,7 +35,7 @@ pub struct Rule {
     pub link_bytes_per_second: u64,
 }
 
-/// Counts the faults that hit all open connections to a node at once.
+/// Counts the faults that hit open connections to a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Disruptions {
     /// How often the connections were closed.
@@ -51,6 +51,8 @@ pub type Link = (Party, Party, Rule);
 pub(super) struct Table {
     faults: BTreeMap<u64, Vec<Link>>,
     disruptions: BTreeMap<usize, Disruptions>,
+    /// How often the connections that the first party opened to the second were closed.
+    link_resets: BTreeMap<(Party, Party), u64>,
     last: u64,
 }
 
@@ -61,8 +63,11 @@ impl Table {
         links.fold(Rule::default(), |all, (_, _, rule)| all.and(*rule))
     }
 
-    pub(super) fn disruptions(&self, node: usize) -> Disruptions {
-        self.disruptions.get(&node).copied().unwrap_or_default()
+    /// The disruptions of the connections that `from` opens to a node.
+    pub(super) fn disruptions(&self, from: Party, node: usize) -> Disruptions {
+        let mut disruptions = self.disruptions.get(&node).copied().unwrap_or_default();
+        disruptions.resets += self.link_resets.get(&(from, Party::Node(node))).copied().unwrap_or_default();
+        disruptions
     }
 }
 
@@ -71,6 +76,12 @@ impl Rule {
     #[must_use]
     pub fn blocked() -> Self {
         Self { blocked: true, ..Self::default() }
+    }
+
+    /// A rule that closes new connections.
+    #[must_use]
+    pub fn refused() -> Self {
+        Self { refused: true, ..Self::default() }
     }
 
     fn and(self, other: Self) -> Self {
@@ -108,6 +119,16 @@ impl Rules {
             id = table.last;
             table.faults.insert(id, links);
         });
+        id
+    }
+
+    /// Starts a false reset: closes the connections between a node and the others in both directions, and applies the
+    /// rule to new ones. Returns the id for [`Rules::end`].
+    pub fn sever(&self, node: usize, others: &[Party], rule: Rule) -> u64 {
+        let node = Party::Node(node);
+        let directions = || others.iter().flat_map(|other| [(node, *other), (*other, node)]);
+        let id = self.begin(directions().map(|(from, to)| (from, to, rule)).collect());
+        self.0.send_modify(|table| directions().for_each(|link| *table.link_resets.entry(link).or_default() += 1));
         id
     }
 
