@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 23;
+pub const NEWEST: u32 = 24;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -141,6 +141,12 @@ pub const ETCD_QUOTA: u32 = 23;
 
 /// A user with permission for all keys of an etcd lease may use it if it has no owner.
 pub const ETCD_LEASE_PERMISSIONS: u32 = 23;
+
+/// A keyspace may have fast failover: its leaders waive their lease, and confirm lease reads with a quorum.
+pub const FAST_FAILOVER: u32 = 24;
+
+/// A batch may add to numbers within bounds, and sessions store the results.
+pub const BOUNDED_ADD: u32 = 24;
 
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.

@@ -149,6 +149,10 @@ pub struct RaftMetrics {
     pub expired: Counter,
     /// Elections this node's replicas won.
     pub elections_won: Counter,
+    /// Elections started before the election timeout.
+    pub early_elections: Counter,
+    /// Peers that this node began to suspect.
+    pub peer_suspicions: Counter,
     /// Replica checksums computed on this node.
     pub checks: Counter,
     /// Consistency checks led by this node in which all replicas matched.
@@ -219,6 +223,8 @@ impl RaftMetrics {
             wakes: counter("kv_wakes", "Replicas woken from hibernation on this node"),
             expired: counter("kv_keys_expired", "Expired keys removed by a leader on this node"),
             elections_won: counter("kv_elections_won", "Elections won by replicas of this node"),
+            early_elections: counter("kv_early_elections", "Elections started because a leader's connections closed"),
+            peer_suspicions: counter("kv_peer_suspicions", "Times that a peer's connections closed and did not reopen"),
             checks: counter("kv_replica_checks", "Replica checksums computed on this node"),
             checks_equal: counter("kv_replica_checks_equal", "Consistency checks in which all replicas matched"),
             checks_differing: counter("kv_replica_checks_differing", "Consistency checks in which replicas differed"),

@@ -182,6 +182,7 @@ impl RaftContext {
         shared.tasks.spawn_boxed(maintenance::expire(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(purge::run(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(maintenance::follow_nodes(Arc::clone(&shared)));
+        shared.tasks.spawn_boxed(maintenance::follow_suspects(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(pacing::admit(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(pacing::measure(Arc::clone(&shared)));
         if shared.timing.hibernate_after.is_some() {
@@ -465,8 +466,9 @@ impl Shared {
             // `replica::quorum` triggers the heartbeats of all shards together, so that they share messages.
             enable_heartbeat: false,
             heartbeat_interval: millis(timing.heartbeat),
-            // Appends also serve as heartbeats. With half the interval, a late heartbeat does not suppress the next.
-            heartbeat_min_interval: Some(millis(timing.heartbeat / 2)),
+            // Appends also serve as heartbeats. The age of an acknowledged request includes its round trip, so a shorter
+            // limit would add heartbeats to an overloaded node. Distant followers still get one per interval.
+            heartbeat_min_interval: Some(millis(timing.heartbeat * 3 / 2)),
             election_timeout_min: millis(timing.election_min),
             election_timeout_max: millis(timing.election_max),
             enable_pre_vote: Some(true),

@@ -14,7 +14,8 @@
 //!
 //! Invariants: a replica never campaigns while quarantined or hibernated; safety depends on nothing in this module.
 //!
-//! Not here: leader transfer (`leader_transfer`); deciding that a node is unfit (kv-node, `cluster::host`).
+//! Not here: leader transfer (`leader_transfer`); early elections (`failover`); deciding that a node is unfit (kv-node,
+//! `cluster::host`).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -127,9 +128,9 @@ impl Replica {
         if self.is_leader() {
             return transport.is_congested_to(candidate);
         }
-        let silence = self.context.now_ms().saturating_sub(self.candidacy.heard.load(Ordering::Relaxed));
         let leader = self.leader().filter(|leader| leader.node != candidate);
-        silence < millis(HEARTBEAT_DELAY_MAX) && leader.is_some_and(|leader| transport.is_congested_from(leader.node))
+        self.leader_silence() < HEARTBEAT_DELAY_MAX
+            && leader.is_some_and(|leader| transport.is_congested_from(leader.node))
     }
 
     /// Records a message from a leader.
@@ -137,11 +138,15 @@ impl Replica {
         self.candidacy.heard.store(self.context.now_ms(), Ordering::Relaxed);
     }
 
+    /// Returns the time since the last message from a leader.
+    pub(super) fn leader_silence(&self) -> Duration {
+        Duration::from_millis(self.context.now_ms().saturating_sub(self.candidacy.heard.load(Ordering::Relaxed)))
+    }
+
     /// Returns whether this replica leads or has recently heard from a leader. A live node or a stored vote is not
     /// enough, because the leader may have restarted as a follower.
     fn is_led(&self) -> bool {
-        let silence = self.context.now_ms().saturating_sub(self.candidacy.heard.load(Ordering::Relaxed));
-        self.is_leader() || silence < millis(self.context.timing.election_max * 2)
+        self.is_leader() || self.leader_silence() < self.context.timing.election_max * 2
     }
 
     /// Returns whether the shard has had no leader for so long that a replica with a full disk must campaign.

@@ -292,6 +292,10 @@ impl Replica {
     /// Asks the leader to wake. If that fails, this replica may campaign at once.
     pub(super) fn wake_leader(self: Arc<Self>) {
         let Some(leader) = self.leader().filter(|leader| leader.replica != self.replica) else { return };
+        if self.context.transport.is_suspected(leader.node) {
+            // Campaigning at once would compete with the early election that has woken this replica.
+            return;
+        }
         let within = self.context.timing.election_min;
         let woken = self.send(leader.node, leader.replica.0, FrameKind::Wake, Bytes::new(), within);
         self.tasks.clone().spawn_boxed(async move {
@@ -353,10 +357,9 @@ impl Replica {
                 shard_id: self.shard.0,
                 from_replica_id: self.replica.0,
                 to_replica_id: replica,
-                request_id: 0,
                 kind: kind.into(),
                 body,
-                refusal: String::new(),
+                ..Frame::default()
             },
             within,
         )

@@ -1,7 +1,7 @@
 //! Handles the messages that a replica receives from the other replicas of its shard.
 //!
-//! Invariants: any Raft message wakes a hibernated replica, but a leadership confirmation for a read does not; with a
-//! full disk, a replica persists nothing but votes.
+//! Invariants: any Raft message wakes a hibernated replica, but a leadership confirmation for a read and the poll
+//! before an early election do not; with a full disk, a replica persists nothing but votes.
 //!
 //! Not here: decoding (`transport::messages`); the Raft protocol (openraft).
 
@@ -35,7 +35,7 @@ impl Inbound for Replica {
         body: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, String>> {
         match kind {
-            FrameKind::Append => async move { self.append(from.node, body).await }.boxed(),
+            FrameKind::Append => async move { self.append(from, body).await }.boxed(),
             FrameKind::Vote => async move { self.vote(&body).await }.boxed(),
             FrameKind::PreVote => async move { self.pre_vote(from.node, &body).await }.boxed(),
             FrameKind::TransferLeader => async move { self.transferred(&body).await }.boxed(),
@@ -78,9 +78,13 @@ impl Inbound for Replica {
 }
 
 impl Replica {
-    async fn append(&self, leader: NodeId, body: Bytes) -> Result<Bytes, String> {
+    async fn append(&self, from: Origin, body: Bytes) -> Result<Bytes, String> {
+        let leader = from.node;
         let bytes = body.len();
         let request: AppendEntriesRequest<ShardRaft> = transport::decode_append(body).map_err(|e| e.to_string())?;
+        if from.waives_lease {
+            self.record_waiver(request.vote.leader_id);
+        }
         self.heard_leader();
         if !request.entries.is_empty() {
             self.context.check_room(|| self.shard == SYSTEM_SHARD || !self.context.transport.has_room(leader))?;
@@ -118,6 +122,10 @@ impl Replica {
 
     async fn pre_vote(self: Arc<Self>, candidate: NodeId, body: &[u8]) -> Result<Bytes, String> {
         let request: VoteRequest<ShardRaft> = transport::decode_vote_request(body).map_err(|e| e.to_string())?;
+        let own_response = |granted| VoteResponse::new(self.raft.server_metrics().borrow_watched().vote, None, granted);
+        if request.leadership_transfer_from.is_some() {
+            return Ok(transport::encode_vote_response(&own_response(self.agrees_to_early_election(&request))));
+        }
         // A hibernated leader sends no heartbeats, but needs no replacement while its node is alive. Neither does a
         // leader that has just woken and has not yet renewed its lease.
         let asks_again = self.is_leader() && self.asks_for() < self.context.timing.election_max;
@@ -125,8 +133,8 @@ impl Replica {
         if self.wake() {
             Arc::clone(&self).wake_leader();
         }
-        let mut response = if leader_lives {
-            VoteResponse::new(self.raft.server_metrics().borrow_watched().vote, None, false)
+        let mut response = if leader_lives && self.suspected_leader().is_none() {
+            own_response(false)
         } else {
             self.raft.pre_vote(request).await.map_err(|e| e.to_string())?
         };

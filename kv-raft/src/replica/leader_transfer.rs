@@ -126,9 +126,9 @@ impl Replica {
         fit.max_by_key(|follower| (follower.matched, std::cmp::Reverse(follower.replica))).map(|best| best.replica)
     }
 
-    /// Keeps trying to transfer leadership while this replica leads although it may not.
+    /// Keeps trying to transfer leadership while this replica leads although it may not, or needs a new term.
     pub(super) async fn step_aside(self: Arc<Self>) {
-        let is_due = || self.is_leader() && !self.leads_if_elected();
+        let is_due = || self.is_leader() && (!self.leads_if_elected() || self.must_regain_lease());
         // Only one task runs. Check again after clearing the flag, because a task that found it set has exited.
         while is_due() && !self.handover.stepping_aside.swap(true, Ordering::AcqRel) {
             // Wait first. If no replica may lead, leadership would otherwise circulate without a pause.

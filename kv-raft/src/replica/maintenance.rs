@@ -214,6 +214,23 @@ pub(super) async fn follow_nodes(shared: Arc<Shared>) {
     }
 }
 
+/// Starts early elections in the shards whose leaders are on a newly suspected node.
+pub(super) async fn follow_suspects(shared: Arc<Shared>) {
+    let transport = &shared.transport;
+    let mut changes = transport.watch_suspects();
+    let mut known = Vec::new();
+    while let Some(Ok(())) = shared.cancel.run_until_cancelled(changes.changed()).await {
+        let peers = transport.peers().into_iter().map(|peer| peer.node);
+        let suspects: Vec<_> = peers.filter(|node| transport.is_suspected(*node)).collect();
+        for node in suspects.iter().filter(|node| !known.contains(*node)) {
+            shared.metrics.peer_suspicions.inc();
+            tracing::info!(peer = %node, "node is suspected to have stopped: its connections closed and cannot be reopened");
+        }
+        known = suspects;
+        shared.replicas().into_iter().for_each(Replica::consider_failover);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -35,6 +35,8 @@ mod reads;
 mod inbound;
 mod locks;
 
+mod failover;
+
 mod hibernation;
 
 mod elections;
@@ -92,6 +94,7 @@ pub use self::replica_set::Listing;
 use self::checks::Checks;
 use self::context::Shared;
 use self::elections::Candidacy;
+use self::failover::Failover;
 use self::hibernation::Hibernation;
 use self::leader_transfer::LeaderTransfer;
 use self::load::Load;
@@ -149,6 +152,7 @@ pub struct Replica {
     sleep: Hibernation,
     silence: QuorumMonitor,
     candidacy: Candidacy,
+    failover: Failover,
     handover: LeaderTransfer,
     expiries: Arc<NextExpiry>,
     /// The leases and their attached keys.
@@ -235,6 +239,7 @@ impl Replica {
             sleep: Hibernation::new(shared.now_ms()),
             silence: QuorumMonitor::default(),
             candidacy: Candidacy::new(is_new),
+            failover: Failover::default(),
             handover: LeaderTransfer::default(),
             expiries,
             leased,

@@ -54,7 +54,8 @@ const CATCH_UP_HEARTBEATS: u32 = 2;
 pub enum ReadMode {
     /// Sees every write acknowledged before the read began. Contacts a quorum.
     Linearizable,
-    /// Linearizable if clocks run at nearly the same rate. Sends no messages while the leader lease is valid.
+    /// Linearizable if clocks run at nearly the same rate. Sends no messages while the leader lease is valid, unless
+    /// the leader has waived it for fast failover.
     Lease,
     /// Reads the local state of any replica. With a bound, it sees every write acknowledged at least that long ago, and
     /// contacts the leader unless it did so within the bound.
@@ -145,7 +146,6 @@ impl Replica {
             }
             ReadMode::Lease => {
                 self.check_reads_here()?;
-                self.touch_and_wake();
                 let index = self.lease_index().await?;
                 self.view_at(index).await
             }
@@ -324,9 +324,10 @@ impl Replica {
 
     /// Returns the index that must be applied before a lease read. Sends no messages while the lease is valid.
     async fn lease_index(&self) -> Result<u64, ReadError> {
-        if self.handover.lease_given_up.load(Ordering::SeqCst) {
+        if self.handover.lease_given_up.load(Ordering::SeqCst) || self.has_waived_lease() {
             return self.read_index().await;
         }
+        self.touch_and_wake();
         let lease = self.context.timing.election_max.mul_f64(LEASE_USED);
         let option = LinearizerOption::new(Some(lease), false).with_wait_timeout(Duration::ZERO).with_relaxed(true);
         match self.linearizer(option).await {

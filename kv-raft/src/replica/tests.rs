@@ -103,7 +103,7 @@ async fn end(context: RaftContext, replica: Arc<Replica>) {
 async fn grants(replica: &Arc<Replica>, kind: FrameKind, term: u64) -> bool {
     let last = LogId::new(LeaderId { term: 5, node_id: 2 }, 100);
     let body: Bytes = encode_vote_request(&VoteRequest::new(Vote::new(term, 2), Some(last)));
-    let from = Origin { node: NodeId(2), replica: ReplicaId(2) };
+    let from = Origin { node: NodeId(2), replica: ReplicaId(2), waives_lease: false };
     let answer = Arc::clone(replica).handle(from, kind, body).await.unwrap();
     decode_vote_response(&answer).unwrap().vote_granted
 }
@@ -188,7 +188,7 @@ async fn a_snapshot_of_committed_entries_is_acknowledged_only_when_they_are_dura
 
 /// Whether it says that its vote is for this replica in this term.
 async fn confirms(replica: &Arc<Replica>, term: u64, leader: u64) -> bool {
-    let from = Origin { node: NodeId(leader), replica: ReplicaId(leader) };
+    let from = Origin { node: NodeId(leader), replica: ReplicaId(leader), waives_lease: false };
     let question = encode_vote_alone(&Vote::new_committed(term, leader));
     let answer = Arc::clone(replica).handle(from, FrameKind::Confirm, question).await.unwrap();
     decode_agreement(&answer).unwrap()
@@ -272,7 +272,7 @@ async fn a_read_index_request_flushes_the_deferred_entries_of_that_follower() {
     let context = context(&engines, &Timing::default());
     let replica = lead(&context).await;
     let [asks, silent] = [2, 3].map(|follower| replica.outbound.hurry_of(ReplicaId(follower)));
-    let from = Origin { node: NodeId(2), replica: ReplicaId(2) };
+    let from = Origin { node: NodeId(2), replica: ReplicaId(2), waives_lease: false };
     Arc::clone(&replica).handle(from, FrameKind::ReadIndex, Bytes::new()).await.unwrap();
     assert!(asks.notified().now_or_never().is_some());
     assert!(silent.notified().now_or_never().is_none());

@@ -29,6 +29,7 @@ use tonic::transport::Channel;
 use super::compression::Packer;
 use super::congestion::Congestion;
 use super::peers::{PeerCell, PeerStreamGuard};
+use super::suspicion::ConnectionEvent;
 use super::{Inner, MESSAGE_BYTES_TARGET, TRANSPORT_MESSAGE_BYTES_MAX};
 use crate::{failpoint, ticks};
 
@@ -51,6 +52,9 @@ const MESSAGES_AHEAD: usize = 1;
 /// The initial backoff between connection attempts.
 const RECONNECT_MIN: Duration = Duration::from_millis(20);
 const RECONNECT_MAX: Duration = Duration::from_millis(500);
+
+/// The round trips that reopening a link takes: TCP, TLS, the handshake, and one as a margin.
+const RECONNECT_ROUND_TRIPS: u32 = 4;
 
 /// The link's heartbeats detect a dead peer. Pings only close the connection that the link has then abandoned.
 const LINK_PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -220,9 +224,12 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>, mut queue: mpsc::Rec
     let mut backoff = RECONNECT_MIN;
     let mut reported = false;
     let mut taken: Option<Instant> = None;
+    let mut was_up = false;
     loop {
-        let session = session(&inner, &link, &cell, &mut queue);
+        let began = Instant::now();
+        let session = session(&inner, &link, &cell, &mut queue, was_up);
         let Some(ended) = link.cancel.run_until_cancelled(session).await else { break };
+        was_up = ended.was_up;
         cell.set_connected(false);
         link.reachable.store(false, Ordering::Relaxed);
         link.broken(&mut queue, &ended.reason);
@@ -243,6 +250,10 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>, mut queue: mpsc::Rec
         } else {
             tracing::info!(peer = %link.node, reason = ended.reason, "no link to node");
             reported = true;
+        }
+        // The first attempt shows whether the peer still runs. A stream that keeps breaking must not make this loop spin.
+        if was_up && began.elapsed() > RECONNECT_MAX {
+            continue;
         }
         let jittered = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
         if link.cancel.run_until_cancelled(tokio::time::sleep(jittered)).await.is_none() {
@@ -275,8 +286,16 @@ async fn session(
     link: &Arc<Link>,
     cell: &PeerCell,
     queue: &mut mpsc::Receiver<Frame>,
+    is_reconnect: bool,
 ) -> StreamEnd {
-    let (outgoing, mut incoming) = match open(inner, link.node).await {
+    let mut opening = std::pin::pin!(open(inner, link.node));
+    let expected = inner.config.timing.heartbeat + cell.round_trip().unwrap_or_default() * RECONNECT_ROUND_TRIPS;
+    let in_time = tokio::time::timeout(expected, &mut opening).await;
+    if is_reconnect && !matches!(in_time, Ok(Ok(_))) {
+        cell.record(ConnectionEvent::ReconnectFailed);
+    }
+    let opened = if let Ok(opened) = in_time { opened } else { opening.await };
+    let (outgoing, mut incoming) = match opened {
         Ok(opened) => opened,
         Err(reason) => return StreamEnd::before_it_was_up(reason),
     };
@@ -284,6 +303,7 @@ async fn session(
         Ok(accepted) => accepted,
         Err(ended) => return ended,
     };
+    cell.record(ConnectionEvent::LinkUp);
     inner.metrics.links_opened.inc();
     cell.set_connected(true);
     link.reachable.store(true, Ordering::Relaxed);

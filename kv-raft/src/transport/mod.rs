@@ -33,6 +33,8 @@ mod registry;
 
 mod peers;
 
+mod suspicion;
+
 mod starts;
 
 mod bottleneck;
@@ -63,12 +65,10 @@ pub use self::handshake::Refused;
 pub(crate) use self::link::CallError;
 pub(crate) use self::messages::{
     ChecksumReport, Hibernate, decode_agreement, decode_append, decode_checked, decode_hibernate, decode_index,
-    decode_transfer, decode_transferred, decode_vote_alone, decode_vote_request, encode_agreement, encode_appended,
-    encode_checked, encode_hibernate, encode_index, encode_transfer, encode_transferred, encode_vote_alone,
-    encode_vote_response,
+    decode_transfer, decode_transferred, decode_vote_alone, decode_vote_request, decode_vote_response,
+    encode_agreement, encode_appended, encode_checked, encode_hibernate, encode_index, encode_transfer,
+    encode_transferred, encode_vote_alone, encode_vote_request, encode_vote_response,
 };
-#[cfg(test)]
-pub(crate) use self::messages::{decode_vote_response, encode_vote_request};
 pub(crate) use self::network::{Network, Outbound, ReplicaAddress};
 pub use self::peers::{Alive, PeerState};
 pub use self::registry::Registry;
@@ -281,6 +281,25 @@ impl Transport {
     #[must_use]
     pub fn alive(&self, node: NodeId) -> bool {
         node == self.node() || self.last_heard(node).is_some_and(|heard| heard <= self.inner.config.timing.silence())
+    }
+
+    /// Returns whether a node's connections have closed and cannot be reopened. This is a hint that its process has ended,
+    /// on which no guarantee may depend.
+    #[must_use]
+    pub fn is_suspected(&self, node: NodeId) -> bool {
+        self.inner.peers.is_suspected(node)
+    }
+
+    /// Returns whether a stream to or from a node is open. The last one closes before the node is suspected.
+    #[must_use]
+    pub fn has_streams(&self, node: NodeId) -> bool {
+        self.inner.peers.has_streams(node)
+    }
+
+    /// Subscribes to the changes of [`Transport::is_suspected`].
+    #[must_use]
+    pub fn watch_suspects(&self) -> watch::Receiver<()> {
+        self.inner.peers.watch_suspects()
     }
 
     /// Returns whether a node is alive and has not reported a nearly full disk.

@@ -49,6 +49,10 @@ pub(crate) struct ReplicaAddress {
 pub(crate) struct Outbound {
     silent: AtomicBool,
     first: AtomicU64,
+    /// Whether appends waive the leader lease (`replica::failover`).
+    pub(crate) waives_lease: AtomicBool,
+    /// The latest term in which an append has done so. No leader has term 0.
+    waived_term: AtomicU64,
     /// Whether the shard spends messages to avoid batching delays.
     pub(crate) favours_latency: Arc<AtomicBool>,
     /// Per follower, the signal to send delayed requests immediately.
@@ -63,6 +67,20 @@ impl Outbound {
 
     pub(crate) fn is_silent(&self) -> bool {
         self.silent.load(Ordering::Acquire)
+    }
+
+    /// Returns whether an append of `term` carries a waiver. Lease reads see the waiver before any follower does.
+    fn waive(&self, term: u64) -> bool {
+        let waives = self.waives_lease.load(Ordering::SeqCst);
+        if waives {
+            self.waived_term.fetch_max(term, Ordering::SeqCst);
+        }
+        waives
+    }
+
+    /// Returns whether this replica has waived its lease in `term` or later.
+    pub(crate) fn has_waived(&self, term: u64) -> bool {
+        self.waived_term.load(Ordering::SeqCst) >= term
     }
 
     /// Stops sending entries below `first`. A follower that still needs them gets a snapshot.
@@ -144,18 +162,18 @@ impl Connection {
         body: Bytes,
         within: Duration,
     ) -> impl Future<Output = Result<Bytes, CallError>> + use<> {
-        self.link().call(
-            Frame {
-                shard_id: self.from.shard.0,
-                from_replica_id: self.from.replica.0,
-                to_replica_id: self.to.0,
-                request_id: 0,
-                kind: kind.into(),
-                body,
-                refusal: String::new(),
-            },
-            within,
-        )
+        self.link().call(self.frame(kind, body), within)
+    }
+
+    fn frame(&self, kind: FrameKind, body: Bytes) -> Frame {
+        Frame {
+            shard_id: self.from.shard.0,
+            from_replica_id: self.from.replica.0,
+            to_replica_id: self.to.0,
+            kind: kind.into(),
+            body,
+            ..Frame::default()
+        }
     }
 
     /// Returns a converter from call errors to openraft's errors.
@@ -194,7 +212,9 @@ impl Connection {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let sync_time = self.inner.peers.sync_time(node).unwrap_or_default();
-        let answer = self.call(FrameKind::Append, body, self.inner.config.timing.call_timeout(sync_time));
+        let waives_lease = self.outbound.waive(request.vote.leader_id.term);
+        let frame = Frame { waives_lease, ..self.frame(FrameKind::Append, body) };
+        let answer = self.link().call(frame, self.inner.config.timing.call_timeout(sync_time));
         let answer = async move {
             let answer = answer.await.map_err(error)?;
             if let Some(metrics) = observed {

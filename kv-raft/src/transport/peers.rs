@@ -18,6 +18,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::congestion::Congestion;
+use super::suspicion::{ConnectionEvent, Suspicion};
 use crate::clock::{ClockSample, Reading, millis, signed};
 use crate::flow::WriteRates;
 
@@ -60,6 +61,8 @@ pub(super) struct PeerCell {
     incarnation: AtomicU64,
     /// The number of streams to and from that process.
     streams: Mutex<usize>,
+    suspicion: Mutex<Suspicion>,
+    suspects: watch::Sender<()>,
     connected: AtomicBool,
     full: AtomicBool,
     /// The sync time of its log, as it last reported it.
@@ -102,6 +105,9 @@ impl Drop for PeerStreamGuard {
         if self.is_current() {
             // The count was reset if the process was replaced and then accepted again.
             *streams = streams.saturating_sub(1);
+            if *streams == 0 {
+                self.cell.record(ConnectionEvent::LastStreamClosed);
+            }
         }
     }
 }
@@ -131,7 +137,9 @@ impl PeerCell {
         if self.is_taken_with(*streams, incarnation, silence) {
             return None;
         }
-        if self.incarnation.swap(incarnation, Ordering::Relaxed) != incarnation {
+        let is_new_process = self.incarnation.swap(incarnation, Ordering::Relaxed) != incarnation;
+        self.record(ConnectionEvent::StreamOpened { is_new_process });
+        if is_new_process {
             *streams = 0;
             // The level is unknown until the new process reports it.
             self.set_known_level(0);
@@ -142,6 +150,12 @@ impl PeerCell {
         drop(streams);
         self.heard();
         Some(PeerStreamGuard { cell: Arc::clone(self), incarnation })
+    }
+
+    pub(super) fn record(&self, event: ConnectionEvent) {
+        if self.suspicion.lock().record(event, Instant::now()) {
+            self.suspects.send_replace(());
+        }
     }
 
     pub(super) fn heard(&self) {
@@ -178,7 +192,7 @@ impl PeerCell {
         self.round_trip.store(next, Ordering::Relaxed);
     }
 
-    fn round_trip(&self) -> Option<Duration> {
+    pub(super) fn round_trip(&self) -> Option<Duration> {
         Some(self.round_trip.load(Ordering::Relaxed)).filter(|micros| *micros > 0).map(Duration::from_micros)
     }
 
@@ -213,6 +227,7 @@ pub(super) struct Peers {
     origin: Instant,
     cells: RwLock<HashMap<NodeId, Arc<PeerCell>>>,
     alive: watch::Sender<Alive>,
+    suspects: watch::Sender<()>,
     compared: watch::Sender<()>,
     /// The longest round trip to a live node, in microseconds.
     farthest: AtomicU64,
@@ -225,8 +240,8 @@ impl Peers {
     pub(super) fn new() -> Self {
         let origin = Instant::now();
         let cells = RwLock::default();
-        let (alive, compared, farthest, own_rates, is_any_paced) = Default::default();
-        Self { origin, cells, alive, compared, farthest, own_rates, is_any_paced }
+        let (alive, suspects, compared, farthest, own_rates, is_any_paced) = Default::default();
+        Self { origin, cells, alive, suspects, compared, farthest, own_rates, is_any_paced }
     }
 
     /// The clock by which round trips are measured, in microseconds; never 0.
@@ -253,6 +268,8 @@ impl Peers {
             round_trip: AtomicU64::new(0),
             incarnation: AtomicU64::new(0),
             streams: Mutex::new(0),
+            suspicion: Mutex::default(),
+            suspects: self.suspects.clone(),
             connected: AtomicBool::new(false),
             full: AtomicBool::new(false),
             sync_ms: AtomicU64::new(0),
@@ -266,6 +283,18 @@ impl Peers {
     /// Returns whether a different process is live as `node`.
     pub(super) fn is_taken(&self, node: NodeId, incarnation: u64, silence: Duration) -> bool {
         self.cells.read().get(&node).is_some_and(|cell| cell.is_taken(incarnation, silence))
+    }
+
+    pub(super) fn is_suspected(&self, node: NodeId) -> bool {
+        self.cells.read().get(&node).is_some_and(|cell| cell.suspicion.lock().is_suspected())
+    }
+
+    pub(super) fn has_streams(&self, node: NodeId) -> bool {
+        self.cells.read().get(&node).is_some_and(|cell| *cell.streams.lock() > 0)
+    }
+
+    pub(super) fn watch_suspects(&self) -> watch::Receiver<()> {
+        self.suspects.subscribe()
     }
 
     pub(super) fn forget(&self, node: NodeId) {

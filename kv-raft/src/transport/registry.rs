@@ -26,6 +26,8 @@ use crate::types::{SnapshotMeta, Vote};
 pub(crate) struct Origin {
     pub(crate) node: NodeId,
     pub(crate) replica: ReplicaId,
+    /// Whether the sender is a leader that has waived the lease of its term.
+    pub(crate) waives_lease: bool,
 }
 
 /// A replica's interface for incoming messages.

@@ -267,7 +267,8 @@ impl Stream {
     }
 
     fn dispatch(&self, frame: &Frame, body: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
-        let origin = Origin { node: self.node, replica: ReplicaId(frame.from_replica_id) };
+        let origin =
+            Origin { node: self.node, replica: ReplicaId(frame.from_replica_id), waives_lease: frame.waives_lease };
         let shard = ShardId(frame.shard_id);
         let to = ReplicaId(frame.to_replica_id);
         let kind = frame.kind();

@@ -82,7 +82,7 @@ async fn append_at_limit(
     let limit = &follower.context.pacer.refuse_from;
     loop {
         limit.store(refuse_from, Ordering::SeqCst);
-        let from = Origin { node: NodeId(2), replica: ReplicaId(2) };
+        let from = Origin { node: NodeId(2), replica: ReplicaId(2), waives_lease: false };
         let response = Arc::clone(follower).handle(from, FrameKind::Append, body.clone()).await;
         // A measurement of the real backlog, which is empty, may have removed the limit.
         if limit.load(Ordering::SeqCst) == refuse_from {

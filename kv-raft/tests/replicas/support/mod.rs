@@ -48,8 +48,12 @@ struct Reach {
     from: NodeId,
     addresses: Addresses,
     far: Addresses,
+    relays: Relays,
     cut: Cut,
 }
+
+/// The proxies through which the first node of a pair reaches the second.
+type Relays = Arc<RwLock<BTreeMap<[NodeId; 2], Far>>>;
 
 /// Pairs of nodes of which the first cannot connect to the second.
 type Cut = Arc<RwLock<BTreeSet<[NodeId; 2]>>>;
@@ -58,7 +62,8 @@ impl Directory for Reach {
     fn address(&self, node: NodeId) -> Option<String> {
         let cut = self.cut.read().contains(&[self.from, node]);
         let address = self.far.0.read().get(&node).or(self.addresses.0.read().get(&node)).map(ToString::to_string);
-        address.filter(|_| !cut)
+        let relay = self.relays.read().get(&[self.from, node]).map(|relay| relay.address.to_string());
+        relay.or(address).filter(|_| !cut)
     }
 }
 
@@ -96,6 +101,7 @@ pub struct Cluster {
     /// The addresses of the proxies in front of distant nodes.
     far: Addresses,
     proxies: Vec<Far>,
+    relays: Relays,
     /// Keep other processes from getting the port of a node that is down.
     reserved_ports: Vec<TcpSocket>,
     cut: Cut,
@@ -111,12 +117,42 @@ impl Cluster {
         for node in 1..=count {
             cluster.start_node(NodeId(node)).await;
         }
+        cluster.with_voters(count).await
+    }
+
+    /// Like [`Cluster::start`], but each link passes through a proxy of its own, for [`Cluster::reset`].
+    pub async fn start_with_relays(count: u64, timing: Timing) -> Self {
+        let mut cluster = Self::empty(timing);
+        let nodes = || (1..=count).map(NodeId);
+        for to in nodes() {
+            let address = cluster.reserve_port();
+            cluster.addresses.0.write().insert(to, address);
+            for from in nodes().filter(|from| *from != to) {
+                let relay = Far::start(address, Duration::ZERO).await;
+                cluster.relays.write().insert([from, to], relay);
+            }
+            cluster.start_node(to).await;
+        }
+        let is_linked = |node: &TestNode| node.metrics.links_opened.get() >= count - 1;
+        eventually("all links are up", || cluster.nodes.values().all(is_linked).then_some(())).await;
+        cluster.with_voters(count).await
+    }
+
+    /// Closes the connections between a node and `others` from outside, and lets new ones fail.
+    pub fn reset(&self, id: NodeId, others: &[NodeId]) {
+        for pair in others.iter().flat_map(|other| [[id, *other], [*other, id]]) {
+            self.cut.write().insert(pair);
+            self.relays.write().remove(&pair).unwrap();
+        }
+    }
+
+    async fn with_voters(mut self, count: u64) -> Self {
         let voters: BTreeMap<_, _> = (1..=count).map(|id| (ReplicaId(id), NodeId(id))).collect();
         for node in (1..=count).rev() {
             let initialize = (node == 1).then(|| voters.clone());
-            cluster.start_replica(NodeId(node), ReplicaId(node), initialize).await;
+            self.start_replica(NodeId(node), ReplicaId(node), initialize).await;
         }
-        cluster
+        self
     }
 
     pub fn empty(timing: Timing) -> Self {
@@ -128,6 +164,7 @@ impl Cluster {
             addresses,
             far,
             proxies: Vec::new(),
+            relays: Relays::default(),
             reserved_ports: Vec::new(),
             cut,
             timing,
@@ -182,6 +219,7 @@ impl Cluster {
                 from: id,
                 addresses: self.addresses.clone(),
                 far: self.far.clone(),
+                relays: Arc::clone(&self.relays),
                 cut: Arc::clone(&self.cut),
             }),
             Registry::new(),
