@@ -27,6 +27,7 @@ pub mod split;
 mod cluster_state;
 mod levels;
 pub mod step;
+pub mod restarts;
 pub mod observed;
 pub mod downtime;
 pub mod transfers;

@@ -2,7 +2,7 @@
 //! for operators. It runs only while no repair is needed. No I/O.
 //!
 //! In order of priority:
-//! 1. return leadership to each shard's preferred replica;
+//! 1. return leadership to each shard's preferred replica, unless its node keeps restarting (`restarts`);
 //! 2. move one of two replicas that share a zone to another zone;
 //! 3. move leaders into their keyspace's leader zones;
 //! 4. move leaders, then replicas, off busy nodes, and split a shard that is too hot for any node;
@@ -95,7 +95,8 @@ impl<'a> ClusterState<'a> {
     /// Plans the next balancing steps.
     pub(super) fn balance(&self) -> Balance {
         let home = self.restore_preferred_leaders();
-        if !home.steps.is_empty() || !self.all_hosts_reachable() {
+        // A held-off node looks idle without its leaders, and would attract other load.
+        if !home.steps.is_empty() || !self.all_hosts_reachable() || !self.observed.held_off.is_empty() {
             return home;
         }
         // Below this level, a controller of an older build could undo load-based moves to even out the counts.
@@ -130,7 +131,7 @@ impl<'a> ClusterState<'a> {
 
     fn away(&self, shard: &'a Shard) -> Option<(&'a Shard, &'a Group, &'a Replica)> {
         let group = self.observed.groups.get(&shard.shard_id)?;
-        let preferred = preferred(shard)?;
+        let preferred = preferred(shard).filter(|replica| !self.is_held_off(replica))?;
         let is_due = group.leader != preferred.replica_id && self.can_lead(shard, group, preferred);
         is_due.then_some((shard, group, preferred))
     }

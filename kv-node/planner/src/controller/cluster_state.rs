@@ -70,6 +70,11 @@ impl<'a> ClusterState<'a> {
             && group.caught_up(replica.replica_id)
     }
 
+    /// Whether a replica's node keeps restarting, and should therefore get no leaders yet.
+    pub(super) fn is_held_off(&self, replica: &Replica) -> bool {
+        self.observed.held_off.contains_key(&replica.node_id)
+    }
+
     /// Whether an unreachable node is worth waiting for, because it may just be restarting.
     pub(super) fn is_back_soon(&self, node: u64) -> bool {
         let Observed { alive, silent, .. } = self.observed;

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
@@ -98,6 +99,8 @@ pub struct Observed {
     pub levels: BTreeMap<u64, Levels>,
     /// Responding nodes that may lead.
     pub may_lead: BTreeSet<u64>,
+    /// Nodes that keep restarting, and how much longer each must stay up before the balancer gives it leaders.
+    pub held_off: BTreeMap<u64, Duration>,
     /// Replicas that exist, as (shard, replica).
     pub held: BTreeSet<(u64, u64)>,
     /// Quarantined replicas, as (shard, replica).

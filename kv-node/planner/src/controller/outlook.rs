@@ -36,6 +36,12 @@ impl ClusterState<'_> {
         if let Some(silent) = holders.find(|replica| !self.observed.alive.contains(&replica.node_id)) {
             return Some(format!("node {} holds replicas and is unreachable", silent.node_id));
         }
+        if let Some((node, remaining)) = self.observed.held_off.first_key_value() {
+            return Some(format!(
+                "node {node} keeps restarting, and must stay up for another {} s",
+                remaining.as_secs()
+            ));
+        }
         let (level, _) = self.records.cluster.as_ref().map(of_cluster)?;
         if level < SPLITS {
             return Some(format!(

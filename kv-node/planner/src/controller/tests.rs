@@ -80,6 +80,11 @@ fn leaders_return_to_preferred_nodes_together_without_waiting_for_a_stuck_one() 
 }
 
 #[test]
+fn a_node_that_keeps_restarting_waits_ever_longer_for_its_leaders() {
+    run("a_crash_loop");
+}
+
+#[test]
 fn a_change_that_would_lose_quorum_is_refused() {
     run("what_would_lose_quorum");
 }

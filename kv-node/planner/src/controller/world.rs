@@ -22,6 +22,7 @@ use super::merge::{MergeBoundary, follow};
 use super::observed::{Group, Levels, Observed};
 use super::outlook::outlook;
 use super::plan::plan;
+use super::restarts::RestartTracker;
 use super::step::{AutoSplit, GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
 use crate::edits::{bootstrap, levels, nodes, splits};
 
@@ -45,6 +46,7 @@ pub(super) struct World {
     pub(super) deaf: BTreeSet<u64>,
     pub(super) levels: BTreeMap<u64, Levels>,
     pub(super) silences: DowntimeTracker,
+    pub(super) restarts: RestartTracker,
     pub(super) calm: bool,
     pub(super) kept: Option<(Records, Vec<Step>)>,
     pub(super) costs: Costs,
@@ -153,9 +155,11 @@ impl World {
         let alive: BTreeSet<u64> = active.map(|node| node.node_id).filter(|node| self.is_up(*node)).collect();
         let silent = self.silences.note(&self.records, &alive, Duration::ZERO);
         let measured = self.costs.transfers.note(&self.groups, Duration::ZERO);
+        let alive: BTreeSet<u64> = alive.difference(&self.deaf).copied().collect();
+        let machines = alive.iter().map(|node| (*node, self.costs.machine(&self.records, *node))).collect();
+        let held_off = self.restarts.note(&machines, Duration::from_secs(self.costs.seconds));
         let held = self.held.iter().filter(|(shard, replica)| self.is_up(self.node_of(*shard, *replica)));
         let led = self.groups.iter().filter(|(_, group)| self.is_up(group.leader_node));
-        let alive: BTreeSet<u64> = alive.difference(&self.deaf).copied().collect();
         Observed {
             now_ms: 5 + self.costs.seconds * 1000,
             may_lead: alive.clone(),
@@ -164,7 +168,8 @@ impl World {
             full: self.full.clone(),
             room: self.room.clone(),
             bytes: self.records.shards.keys().map(|shard| (*shard, self.costs.bytes(*shard))).collect(),
-            machines: alive.iter().map(|node| (*node, self.costs.machine(&self.records, *node))).collect(),
+            held_off,
+            machines,
             costs: self.costs.of_replicas(),
             measured,
             levels: alive.iter().map(|node| (*node, self.levels_of(*node))).collect(),

@@ -22,6 +22,7 @@ use kv_node_planner::controller::downtime::DowntimeTracker;
 use kv_node_planner::controller::merge::{self, MergeBoundary};
 use kv_node_planner::controller::observed::{Observed, SharedObservation, Sizes};
 use kv_node_planner::controller::plan::{awaits_nodes, plan};
+use kv_node_planner::controller::restarts::RestartTracker;
 use kv_node_planner::controller::step::{
     AutoSplit, GroupCheck, GroupStep, GroupStepKind, Merge, MergeParticipant, Step,
 };
@@ -104,6 +105,10 @@ pub struct Controller {
     alive: BTreeSet<u64>,
     /// The downtime of unreachable nodes.
     downtime: DowntimeTracker,
+    /// Kept while this controller is inactive.
+    restarts: RestartTracker,
+    /// The origin of the times in `restarts`.
+    created: Instant,
     /// The node's configuration at startup.
     config: Arc<Config>,
     reports: Reports,
@@ -145,6 +150,8 @@ impl Controller {
             disturbed: now,
             alive: BTreeSet::new(),
             downtime: DowntimeTracker::default(),
+            restarts: RestartTracker::default(),
+            created: now,
             config: Arc::default(),
             reports: Reports::default(),
             last_poll: now,
@@ -232,6 +239,7 @@ impl Controller {
         observed.merge_after_ms = u64::try_from(config.merge_after.as_millis()).unwrap_or(u64::MAX);
         let passed = std::mem::replace(&mut self.last_poll, Instant::now()).elapsed();
         observed.silent = self.downtime.note(&records, &observed.heard, passed);
+        observed.held_off = self.restarts.note(&observed.machines, self.created.elapsed());
         observed.measured = self.transfers.note(&observed.groups, passed);
         self.stuck.retain(|_, since| since.elapsed() < TRANSFER_BACKOFF);
         observed.stuck = self.stuck.keys().copied().collect();
