@@ -1,7 +1,7 @@
 //! Scheduled backups. The leader of the catalog shard (shard 1) runs them through the ordinary client API.
 //!
-//! Invariants: one node at a time runs the schedules, on a low-priority thread that yields the CPU to requests. A
-//! cluster without schedules has no such thread.
+//! Invariants: the schedules run on a low-priority thread that yields the CPU to requests. A cluster without schedules
+//! has no such thread. A replaced leader keeps working until it learns of its successor, so two workers may overlap.
 //!
 //! Not here: creating a backup (kv-backup); storing schedules (kv-node-planner).
 

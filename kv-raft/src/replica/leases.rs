@@ -66,6 +66,8 @@ pub(super) struct EtcdState {
 #[derive(Debug)]
 pub(super) struct RenewalGrace {
     began: Instant,
+    /// The Raft term at the last check. A replica can lose and regain its leadership between two checks.
+    term: u64,
     /// The monotonic clock at the last check.
     checked: Instant,
     /// The node's time at the last check.
@@ -73,14 +75,15 @@ pub(super) struct RenewalGrace {
 }
 
 impl RenewalGrace {
-    fn begin(now: Instant, time_ms: u64) -> Self {
-        Self { began: now, checked: now, checked_ms: time_ms }
+    fn begin(now: Instant, time_ms: u64, term: u64) -> Self {
+        Self { began: now, term, checked: now, checked_ms: time_ms }
     }
 
-    /// Returns whether the period is over. It begins again if the time was stepped forward since the last check.
-    fn is_over(&mut self, now: Instant, time_ms: u64) -> bool {
+    /// Returns whether the period is over. It begins again in a new term, and after a forward step of the time.
+    fn is_over(&mut self, now: Instant, time_ms: u64, term: u64) -> bool {
         let advance = Duration::from_millis(time_ms.saturating_sub(self.checked_ms));
-        if advance > now.duration_since(self.checked) + TIME_GAIN_MAX {
+        if std::mem::replace(&mut self.term, term) != term || advance > now.duration_since(self.checked) + TIME_GAIN_MAX
+        {
             self.began = now;
         }
         (self.checked, self.checked_ms) = (now, time_ms);
@@ -161,8 +164,11 @@ impl Replica {
 
     /// Returns whether clients have had time to renew their leases with this leader.
     fn may_expire(&self) -> bool {
+        let Some(leader) = self.leader() else { return false };
         let mut grace = self.renewal_grace.lock();
-        grace.as_mut().is_some_and(|grace| grace.is_over(Instant::now(), self.context.clock.millis_or_wall()))
+        grace
+            .as_mut()
+            .is_some_and(|grace| grace.is_over(Instant::now(), self.context.clock.millis_or_wall(), leader.term))
     }
 
     /// Returns the remaining milliseconds of a lease whose deadline on the session clock is `until`.
@@ -184,7 +190,9 @@ impl Replica {
     async fn end_some(&self) -> Result<(), ProposeError> {
         let view = || self.view().map_err(|_| ProposeError::Stopped);
         if !self.leased.is_known() {
-            *self.renewal_grace.lock() = Some(RenewalGrace::begin(Instant::now(), self.context.clock.millis_or_wall()));
+            let term = self.leader().map_or(0, |leader| leader.term);
+            *self.renewal_grace.lock() =
+                Some(RenewalGrace::begin(Instant::now(), self.context.clock.millis_or_wall(), term));
             self.leased.begin();
             let view = view()?;
             let Ok(Ok(found)) = spawn_blocking(move || view.leased()).await else { return Err(ProposeError::Stopped) };
@@ -270,17 +278,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_forward_step_of_the_time_restarts_the_grace_period() {
+    fn within_a_term_only_a_forward_step_of_the_time_restarts_the_grace_period() {
         let start = Instant::now();
         for (step_ms, restarts) in [(0, false), (1000, false), (-31_000, false), (1001, true), (31_000, true)] {
-            let mut grace = RenewalGrace::begin(start, 0);
+            let mut grace = RenewalGrace::begin(start, 0, 1);
             let mut is_over = |elapsed_ms: u64, offset_ms: i64| {
-                grace.is_over(start + Duration::from_millis(elapsed_ms), elapsed_ms.saturating_add_signed(offset_ms))
+                grace.is_over(start + Duration::from_millis(elapsed_ms), elapsed_ms.saturating_add_signed(offset_ms), 1)
             };
             assert_eq!([4999, 5000].map(|elapsed_ms| is_over(elapsed_ms, 0)), [false, true]);
             let after_step = [60_000, 64_999, 65_000].map(|elapsed_ms| is_over(elapsed_ms, step_ms));
             assert_eq!(after_step, [!restarts, !restarts, true], "a step of {step_ms} ms");
         }
+    }
+
+    #[test]
+    fn a_leader_that_is_elected_again_between_two_checks_restarts_the_grace_period() {
+        let start = Instant::now();
+        let mut grace = RenewalGrace::begin(start, 0, 1);
+        let is_over = |(elapsed_ms, term)| grace.is_over(start + Duration::from_millis(elapsed_ms), elapsed_ms, term);
+        assert_eq!([(5000, 1), (5400, 3), (10_399, 3), (10_400, 3)].map(is_over), [true, false, false, true]);
     }
 
     #[test]

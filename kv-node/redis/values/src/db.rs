@@ -19,7 +19,7 @@ mod script_clock;
 mod scripts;
 mod strings;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -120,6 +120,8 @@ pub struct Db {
     permissions: Option<Rights>,
     effects: Effects,
     functions: Option<functions::RegistryState>,
+    /// The rows of scripts that were not found in a replica that may be behind.
+    missing_scripts: BTreeSet<Bytes>,
 }
 
 impl Db {
@@ -141,6 +143,7 @@ impl Db {
             permissions: None,
             effects,
             functions: None,
+            missing_scripts: BTreeSet::new(),
         }
     }
 

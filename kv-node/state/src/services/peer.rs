@@ -30,7 +30,7 @@ use kv_proto::pb::raft::v1::{
     IntroduceResponse, JoinRequest, JoinResponse, KeepTenantKeysRequest, KeepTenantKeysResponse, NodeAddress,
     ReplicaStepRequest, ReplicaStepResponse,
 };
-use kv_raft::replica::{CheckOutcome, Listing, MembershipError, Replica};
+use kv_raft::replica::{CheckOutcome, Listing, MembershipError, ReadMode, Replica};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -275,7 +275,12 @@ impl PeerApi {
                 thawed.map_err(|error| membership(shard, error, &not_leader))?;
                 return with_range(&replica, &info);
             }
-            Some(Step::Report(_) | Step::Check(_)) => Ok(()),
+            Some(Step::Report(_)) => {
+                // A leader that was replaced without knowing it would omit the members that its successor has added.
+                replica.read(ReadMode::Linearizable).await.map_err(|_| not_leader())?;
+                Ok(())
+            }
+            Some(Step::Check(_)) => Ok(()),
             None => return Err(ServiceError::invalid("step", "is missing")),
         };
         taken.map_err(|error| membership(shard, error, &not_leader))?;

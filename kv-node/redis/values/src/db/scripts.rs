@@ -1,5 +1,6 @@
-//! Stores Lua scripts as rows of their Redis database, so that EVALSHA works on every node. Reading a script adds no
-//! condition to the commit.
+//! Stores Lua scripts as rows of their Redis database, so that EVALSHA works on every node. Finding a script adds no
+//! condition to the commit, because its name is its hash. Missing one does: a replaced leader may lack the row, and its
+//! commit is routed to its successor.
 
 use std::rc::Rc;
 
@@ -27,7 +28,12 @@ impl Db {
 
     /// Returns the source of a script by its lower-case SHA-1.
     pub fn script(&mut self, name: &str) -> Result<Option<Bytes>> {
-        Ok(self.stored_script(&key(name))?.map(|(text, _)| text))
+        let key = key(name);
+        let text = self.stored_script(&key)?.map(|(text, _)| text);
+        if text.is_none() && self.source.rows.may_be_stale(&key) && self.edits.iter().all(|edit| edit.key != key) {
+            self.missing_scripts.insert(key);
+        }
+        Ok(text)
     }
 
     /// Stores a script. `is_loaded` is true for SCRIPT LOAD. EVAL by a read-only user stores nothing.

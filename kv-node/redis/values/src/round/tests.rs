@@ -45,6 +45,21 @@ fn jobs_see_earlier_jobs_and_a_hot_key_is_written_once() {
 }
 
 #[test]
+fn a_round_that_missed_a_script_does_not_commit_where_the_script_is_loaded() {
+    let successor = Memory::default();
+    successor.run("SCRIPT LOAD return");
+    let call = "EVALSHA 63143b6f8007b98c53ca2149822777b3566f9241 0";
+    let replaced_leader: Rc<dyn Rows> = Rc::new(Memory::default());
+    let round = evaluate(&[job_batch(&["SET a 1", call])], &replaced_leader, &Context::default()).unwrap();
+    assert!(!successor.commit(&round.batch));
+    assert!(Memory::default().commit(&round.batch));
+
+    let flush = JobBatch { jobs: vec![job(&["SCRIPT FLUSH", call])], ..JobBatch::default() };
+    let round = evaluate(&[flush], &(Rc::new(successor) as Rc<dyn Rows>), &Context::default()).unwrap();
+    assert!(round.batch.conditions.is_empty(), "the round itself deleted the script");
+}
+
+#[test]
 fn a_repeated_batch_gets_the_same_replies_and_is_applied_once() {
     let (memory, sent) = (Memory::default(), named(&["INCR a", "EXISTS a", "INCR a"]));
     let twice = [sent.clone(), sent];
