@@ -86,7 +86,7 @@ pub enum Consistency {
     #[default]
     Linearizable,
     /// Linearizable while clock drift stays within the documented bound. Uses the leader's lease to avoid a quorum
-    /// round trip.
+    /// round trip, unless the keyspace has fast failover, which is the default.
     Lease,
     /// Reads from any replica. With a bound, sees every write acknowledged at least that long before the read began.
     Stale {

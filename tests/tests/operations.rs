@@ -8,6 +8,7 @@ mod disk_usage;
 mod doctor;
 mod endpoints;
 mod explain;
+mod failover_setting;
 mod local_cluster;
 mod metric_values;
 mod metrics_page;

@@ -29,6 +29,8 @@ pub(crate) enum Destination {
     Absent,
     /// It exists with default settings, or as a restore creates it. The backup's settings replace them.
     Unconfigured,
+    /// It exists with default settings, and the backup differs only in that fast failover is off.
+    OtherFailover,
     /// It exists with its own settings, or with those of the backup. They are kept.
     Configured,
 }
@@ -116,7 +118,8 @@ impl Destinations {
         let (settings, backed_up) = (&without_schedule(settings), &without_schedule(backed_up));
         // An update that changes nothing would still need the permission to manage.
         if settings.are_default() && backed_up.are_default() {
-            return Destination::Configured;
+            let turns_off = backed_up.without_fast_failover && !settings.without_fast_failover;
+            return if turns_off { Destination::OtherFailover } else { Destination::Configured };
         }
         // A restore sets the audit level when it creates a keyspace, and the other settings at its end.
         let audit = if settings.audit == backed_up.audit { 0 } else { settings.audit };
@@ -295,6 +298,17 @@ mod tests {
         assert_eq!(works(7, true), [Overwrite, Fill, Fill, Overwrite, Fill].map(Some));
         assert_eq!(works(8, false), [None, None, Some(Fill), None, Some(Fill)]);
         assert_eq!(works(8, true), [Overwrite, Overwrite, Fill, Overwrite, Fill].map(Some));
+    }
+
+    #[test]
+    fn fast_failover_is_turned_off_as_in_the_backup_and_does_not_make_a_keyspace_configured() {
+        let off = Settings { without_fast_failover: true, ..Settings::default() };
+        let mut destinations = destinations();
+        assert_eq!(destinations.destination("half", &off), Destination::OtherFailover);
+        destinations.existing.get_mut("half").unwrap().settings = off.clone();
+        assert_eq!(destinations.destination("half", &off), Destination::Configured);
+        let retained = Settings { retention_seconds: 60, ..Settings::default() };
+        assert_eq!(destinations.destination("half", &retained), Destination::Unconfigured);
     }
 
     #[test]

@@ -123,6 +123,10 @@ pub struct Settings {
     /// Whether the keyspace holds the rows of a Redis database under another name.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_redis_copy: bool,
+    /// Whether fast failover is off. Otherwise a copy gets its cluster's default, which is on unless the feature level
+    /// is too low.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub without_fast_failover: bool,
 }
 
 impl Settings {
@@ -140,6 +144,7 @@ impl Settings {
             leader_zones: keyspace.leader_zones.clone(),
             is_etcd: keyspace.etcd.is_some(),
             is_redis_copy: keyspace.is_redis_copy,
+            without_fast_failover: !keyspace.fast_failover,
         }
     }
 
@@ -148,7 +153,8 @@ impl Settings {
         self.is_redis_copy || kv_proto::redis_rows::database(name).is_some()
     }
 
-    /// Returns whether all settings except the kind and the replica count have their defaults.
+    /// Returns whether all settings except the kind and the replica count have their defaults. Fast failover does not
+    /// count, because its default depends on the feature level at the keyspace's creation.
     pub(crate) fn are_default(&self) -> bool {
         let usual = Self {
             is_range: self.is_range,
@@ -156,6 +162,7 @@ impl Settings {
             audit: self.audit,
             is_etcd: self.is_etcd,
             is_redis_copy: self.is_redis_copy,
+            without_fast_failover: self.without_fast_failover,
             never_splits: self.is_etcd,
             retention_seconds: if self.is_etcd { DEFAULT_RETENTION_SECONDS } else { 0 },
             ..Self::default()
@@ -172,6 +179,7 @@ impl Settings {
             audit: self.audit,
             etcd: self.is_etcd,
             is_redis_copy: self.is_redis_copy,
+            fast_failover: self.without_fast_failover.then_some(false),
             ..CreateKeyspaceRequest::default()
         }
     }
@@ -189,6 +197,7 @@ impl Settings {
             split_bytes: Some(self.split_bytes),
             leader_zones: Some(LeaderZones { zones: self.leader_zones.clone() }),
             retention_seconds: Some(self.retention_seconds),
+            fast_failover: self.without_fast_failover.then_some(false),
             ..UpdateKeyspaceRequest::default()
         }
     }

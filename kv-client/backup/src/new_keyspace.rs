@@ -54,12 +54,25 @@ pub(crate) async fn mark_redis_copy(client: &Client, keyspace: &Keyspace, is_cop
         return Ok(());
     }
     let request = UpdateKeyspaceRequest { name: name.to_owned(), is_redis_copy: Some(is_copy), ..Default::default() };
+    update_if_permitted(client, request).await.doing(doing)
+}
+
+/// Turns fast failover off in an existing keyspace.
+pub(crate) async fn turn_off_fast_failover(client: &Client, name: &str) -> Result<()> {
+    let request = UpdateKeyspaceRequest { name: name.to_owned(), fast_failover: Some(false), ..Default::default() };
+    update_if_permitted(client, request).await.doing(|| format!("turn off fast failover in keyspace {name}"))
+}
+
+async fn update_if_permitted(
+    client: &Client,
+    request: UpdateKeyspaceRequest,
+) -> std::result::Result<(), kv_client::Error> {
     let is_denied =
         |error: &ServiceError| matches!(error.latest().error, latest::ServiceError::PermissionDenied { .. });
     match client.admin().latest().copying().update_keyspace(request).await {
         // Restoring into an existing keyspace needs no permission to manage it.
         Err(error) if error.service().is_some_and(is_denied) => Ok(()),
-        updated => updated.map(drop).doing(doing),
+        updated => updated.map(drop),
     }
 }
 

@@ -29,6 +29,11 @@ pub fn shown_kind(keyspace: &Keyspace) -> &'static str {
     if keyspace.etcd.is_some() { "etcd" } else { kind_name(keyspace.kind()) }
 }
 
+/// Returns the setting `fast_failover` for a table.
+pub fn shown_fast_failover(keyspace: &Keyspace) -> &'static str {
+    if keyspace.fast_failover { "on" } else { "off" }
+}
+
 /// Returns the state for a table, and whether it means that the keyspace serves its clients.
 pub fn shown_state(keyspace: &Keyspace) -> (&'static str, bool) {
     let is_ready = keyspace.state() == KeyspaceState::Ready;
@@ -56,6 +61,8 @@ document! {
         tenant_id: u64 = keyspace.tenant_id,
         split_bytes: u64 = keyspace.split_bytes,
         leader_zones: Vec<String> = keyspace.leader_zones.clone(),
+        /// Whether a crashed leader is replaced at once. Lease reads then take a quorum round.
+        fast_failover: bool = keyspace.fast_failover,
         /// hash or range.
         kind: &'static str = kind_name(keyspace.kind()),
         shards: u32 = listing.shards,

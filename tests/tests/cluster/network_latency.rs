@@ -100,12 +100,15 @@ async fn nodes_on_two_continents_serve_under_any_leader_and_survive_a_failover()
     let mut cluster = Cluster::start(settings).await?;
     let rules = cluster.network().context("the network has no proxies")?.rules().clone();
 
+    // Until the crash, lease reads use the leader lease.
+    expect(&cluster.endpoints(), &["keyspace", "update", "default", "--fast-failover=off"], 0).await?;
     // Three regions. The link between nodes 1 and 2 is asymmetric.
     set_delays(&rules, &[(1, 2, [40, 180]), (1, 3, [110, 110]), (2, 3, [110, 110])]);
     for leader in [1, 2] {
         lead(&cluster, leader).await.context("three regions")?;
         serves(&cluster, leader).await.context("three regions")?;
     }
+    expect(&cluster.endpoints(), &["--timeout=30s", "keyspace", "update", "default", "--fast-failover=on"], 0).await?;
     cluster.node_mut(2).kill().await?;
     serves(&cluster, 3).await.context("three regions, one of them down")?;
     cluster.restart(2).await?;

@@ -11,7 +11,7 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kv_client::{Client, Keyspace};
 use kv_proto::pb::admin::v1::{
-    CreateKeyspaceRequest, KeyspaceKind, ReplicaStatus, SetBalanceRequest, TransferLeaderRequest,
+    CreateKeyspaceRequest, KeyspaceKind, ReplicaStatus, SetBalanceRequest, TransferLeaderRequest, UpdateKeyspaceRequest,
 };
 use kv_proto::pb::v1::{Consistency, GetRequest, ReadOptions};
 use kv_tests::clients::admin::{Admin, with_change_timeout};
@@ -37,7 +37,19 @@ struct SlowCluster {
 
 impl SlowCluster {
     async fn start(settings: Settings, directory: &Path) -> Result<Self> {
-        let mut cluster = Cluster::start(settings.shards(1)).await?;
+        Self::restart(Cluster::start(settings.shards(1)).await?, directory).await
+    }
+
+    /// Turns fast failover off, so that lease reads take another path than linearizable ones.
+    async fn with_leader_leases(settings: Settings, directory: &Path) -> Result<Self> {
+        let cluster = Cluster::start(settings.shards(1)).await?;
+        let request =
+            UpdateKeyspaceRequest { name: "default".into(), fast_failover: Some(false), ..Default::default() };
+        cluster.admin().await?.service().update_keyspace(with_change_timeout(request)).await?;
+        Self::restart(cluster, directory).await
+    }
+
+    async fn restart(mut cluster: Cluster, directory: &Path) -> Result<Self> {
         cluster.admin().await?.service().set_balance(with_change_timeout(SetBalanceRequest { paused: true })).await?;
         let mut disks = Vec::new();
         for number in 1..=3 {
@@ -101,7 +113,7 @@ impl SlowCluster {
 #[tokio::test(flavor = "multi_thread")]
 async fn on_slow_disks_the_leader_stays_serves_reads_and_logs_a_retried_write_once() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let nodes = SlowCluster::start(Settings::default(), directory.path()).await?;
+    let nodes = SlowCluster::with_leader_leases(Settings::default(), directory.path()).await?;
     let before = nodes.leader().await?;
     nodes.slow_down_all(SYNC_TIME)?;
 
@@ -136,7 +148,7 @@ async fn on_slow_disks_the_leader_stays_serves_reads_and_logs_a_retried_write_on
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_do_not_wait_for_the_leaders_disk_and_no_follower_is_ahead_of_them() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let nodes = SlowCluster::start(Settings::default(), directory.path()).await?;
+    let nodes = SlowCluster::with_leader_leases(Settings::default(), directory.path()).await?;
     let leader = nodes.leader().await?;
     let follower = leader.node_id % 3 + 1;
     wait::until("the follower to apply the key", HANG_TIMEOUT, || nodes.read_at(follower, Consistency::Stale)).await?;

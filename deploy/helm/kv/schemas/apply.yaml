@@ -17,6 +17,7 @@ keyspaces:
   split: { type: choice, words: ["auto", "off"] }
   split_size: { type: size }
   leader_zones: { type: list }
+  fast_failover: { type: flag, words: ["yes", "no", "on", "off"] }
 roles:
   grants: { type: list }
 users:

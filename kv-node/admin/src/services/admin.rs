@@ -325,8 +325,10 @@ impl AdminService for AdminApi {
         request: Request<UpdateKeyspaceRequest>,
     ) -> Result<Response<UpdateKeyspaceResponse>, Status> {
         if needs_settings_check(&request) {
-            let checked =
-                keyspaces::check_update(self.shared.view.load().keyspace(&request.get_ref().name), request.get_ref());
+            let view = self.shared.view.load_full();
+            let update = request.get_ref();
+            let checked = keyspaces::check_update(view.keyspace(&update.name), update)
+                .and_then(|()| keyspaces::check_fast_failover(&view, update.fast_failover));
             self.audit_refusal(&request, checked).await?;
         }
         let decide = |records: &Records, message: &UpdateKeyspaceRequest| {

@@ -4,6 +4,7 @@ use kv_node_catalog::change::Change;
 use kv_node_catalog::records::{FORMAT, Record};
 use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::keys;
+use kv_proto::levels::FAST_FAILOVER;
 use kv_proto::pb::access::v1::SecurityMode;
 use kv_proto::pb::admin::v1::{
     Cluster, Keyspace, KeyspaceKind, KeyspaceState, Node, Replica, ReplicaRole, Setting, Shard,
@@ -71,6 +72,7 @@ pub fn first_records(
         retention_seconds: 0,
         state: KeyspaceState::Ready.into(),
         epoch: 1,
+        fast_failover: feature_level >= FAST_FAILOVER,
         ..Keyspace::default()
     }));
     change.put(Record::Shard(Shard {

@@ -3,6 +3,7 @@
 mod settings_check;
 mod replacement;
 mod etcd;
+mod failover;
 
 use bytes::Bytes;
 use kv_node_base::refusals::refused;
@@ -22,6 +23,7 @@ use kv_proto::pb::admin::v1::{
 };
 use kv_proto::{placement, redis_rows};
 
+pub use self::failover::check_fast_failover;
 pub use self::settings_check::{check_create, check_request, check_update};
 use super::backups::initial_retention_seconds;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
@@ -75,6 +77,7 @@ pub fn create(
     let plan = Plan { request, id, replicas, is_few_by_choice };
     let (mut change, mut keyspace) = plan.change(cluster.clone(), loads)?;
     keyspace.etcd = etcd::initial_state(&cluster, request, now_ms)?;
+    keyspace.fast_failover = failover::resolve(records, request.fast_failover)?;
     if request.replaces_keyspace_id != 0 {
         replacement::stage(records, request.replaces_keyspace_id, &mut keyspace, &mut change)?;
     }
@@ -107,8 +110,10 @@ pub fn update(
     now_ms: u64,
 ) -> Result<(Change, Keyspace), ServiceError> {
     ready(records)?;
-    let found =
-        records.keyspaces.values().find(|keyspace| keyspace.name == request.name && keyspace.name != SYSTEM_NAME);
+    if request.name == SYSTEM_NAME {
+        failover::check_system_update(request)?;
+    }
+    let found = records.keyspaces.values().find(|keyspace| keyspace.name == request.name);
     let known = found.ok_or_else(|| ServiceError::KeyspaceNotFound { name: request.name.clone() })?;
     if let Some(staging_id) = request.pause_for_keyspace_id.or(request.replace_with_keyspace_id) {
         return replacement::advance(records, known, staging_id, request, now_ms);
@@ -119,6 +124,7 @@ pub fn update(
     }
     keyspace.max_age_seconds = request.max_age_seconds.unwrap_or(keyspace.max_age_seconds);
     update_placement(records, request, &mut keyspace)?;
+    keyspace.fast_failover = failover::resolve(records, request.fast_failover.or(Some(known.fast_failover)))?;
     if let Some(retention) = request.retention_seconds.filter(|retention| *retention != keyspace.retention_seconds) {
         require_level(records, LEASES, "retention changes")?;
         if let Some(why) = retention_error(retention) {
@@ -224,6 +230,7 @@ fn matches_request(records: &Records, keyspace: &Keyspace, request: &CreateKeysp
     let requested = Keyspace { retention_seconds: request.retention_seconds, ..keyspace.clone() };
     keyspace.kind() == plan.kind()
         && keyspace.etcd.is_some() == request.etcd
+        && request.fast_failover.is_none_or(|is_on| is_on == keyspace.fast_failover)
         && [request.retention_seconds, initial_retention_seconds(records, &requested)]
             .contains(&keyspace.retention_seconds)
         && (request.replicas == 0 || keyspace.replicas == request.replicas)

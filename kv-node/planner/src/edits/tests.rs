@@ -1,7 +1,7 @@
 use bytes::Bytes;
 use kv_node_catalog::records::Records;
 use kv_proto::errors::ServiceError;
-use kv_proto::levels::{FIRST, REDIS_KEYSPACES, SPLITS};
+use kv_proto::levels::{FAST_FAILOVER, FIRST, REDIS_KEYSPACES, SPLITS};
 use kv_proto::pb::access::v1::SecurityMode;
 use kv_proto::pb::admin::v1::{
     ChangeVotersRequest, CreateKeyspaceRequest, Keyspace, KeyspaceKind, LeaderZones, MoveReplicaRequest, Node,
@@ -263,6 +263,45 @@ fn a_redis_copy_is_marked_only_from_its_feature_level_on() {
         let request = CreateKeyspaceRequest { name: name.into(), is_redis_copy: true, ..Default::default() };
         let (_, keyspace) = keyspaces::create(&with_keyspace(level), &request, |_| true, 7).unwrap();
         assert_eq!(keyspace.is_redis_copy, is_marked, "{name} at level {level}");
+    }
+}
+
+#[test]
+fn a_new_keyspace_has_fast_failover_from_its_feature_level_on_unless_it_opts_out() {
+    for etcd in [false, true] {
+        let create = |level, fast_failover| {
+            let request = CreateKeyspaceRequest { name: "b".into(), etcd, fast_failover, ..Default::default() };
+            keyspaces::create(&with_keyspace(level), &request, |_| true, 7)
+                .ok()
+                .map(|(_, created)| created.fast_failover)
+        };
+        let requests = [None, Some(false), Some(true)];
+        assert_eq!(requests.map(|value| create(FAST_FAILOVER, value)), [Some(true), Some(false), Some(true)]);
+        assert_eq!(requests.map(|value| create(FAST_FAILOVER - 1, value)), [Some(false), Some(false), None]);
+    }
+}
+
+#[test]
+fn an_existing_keyspace_changes_its_failover_only_on_request() {
+    let mut records = with_keyspace(FAST_FAILOVER);
+    for (fast_failover, expected) in [(None, false), (Some(true), true), (None, true), (Some(false), false)] {
+        let request = UpdateKeyspaceRequest { name: "a".into(), fast_failover, ..Default::default() };
+        let (change, updated) = keyspaces::update(&records, &request, 7).unwrap();
+        assert_eq!(updated.fast_failover, expected);
+        records = change.applied_to(&records, Timestamp(3));
+    }
+}
+
+#[test]
+fn fast_failover_is_the_only_mutable_setting_of_the_system_keyspace() {
+    let records = with_keyspace(FAST_FAILOVER);
+    let request = UpdateKeyspaceRequest { name: "system".into(), fast_failover: Some(true), ..Default::default() };
+    let (_, updated) = keyspaces::update(&records, &request, 7).unwrap();
+    assert_eq!(updated, Keyspace { fast_failover: true, epoch: 2, ..records.keyspaces[&1].clone() });
+    assert!(keyspaces::update(&with_keyspace(FAST_FAILOVER - 1), &request, 7).is_err());
+    for fast_failover in [None, Some(true)] {
+        let request = UpdateKeyspaceRequest { fast_failover, max_age_seconds: Some(1), ..request.clone() };
+        assert!(keyspaces::update(&records, &request, 7).is_err());
     }
 }
 

@@ -256,6 +256,7 @@ impl Host {
                 let keyspace = view.shard(replica.shard()).and_then(|shard| view.keyspace_by_id(shard.keyspace()));
                 if let Some(keyspace) = keyspace {
                     replica.set_retention(Duration::from_secs(keyspace.retention_seconds), keyspace.epoch);
+                    replica.set_fast_failover(keyspace.fast_failover);
                     if let Some(etcd) = &keyspace.etcd {
                         let is_closed = etcd.is_restoring || view.links().refusal(keyspace.keyspace_id, 0).is_some();
                         replica.set_etcd_state(etcd.generation, is_closed);

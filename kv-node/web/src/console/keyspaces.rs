@@ -1,11 +1,11 @@
-//! The console's Keyspaces page: list, create and delete keyspaces.
+//! The console's Keyspaces page: list, create and delete keyspaces, and switch their fast failover.
 
 use std::collections::BTreeMap;
 
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::access::v1::Verb;
 use kv_view::human;
-use kv_view::keyspaces::{shown_kind, shown_state};
+use kv_view::keyspaces::{shown_fast_failover, shown_kind, shown_state};
 use kv_view::shards::leader_of;
 use maud::html;
 
@@ -15,6 +15,10 @@ use super::form::{Form, button, chosen};
 use super::parts::{Tone, card, seconds, state};
 use super::table::Table;
 use crate::url;
+
+/// The default sends no value, so that it also works before an upgrade is finished.
+const INITIAL_FAILOVER: [(Option<bool>, &str); 2] =
+    [(None, "the cluster's default"), (Some(false), "off: faster lease reads")];
 
 pub(super) fn page(context: &PageContext) -> PageResult {
     let summary = context.summary()?;
@@ -37,7 +41,13 @@ pub(super) fn page(context: &PageContext) -> PageResult {
             .right("Replicas", |one| one.replicas)
             .number("Size on disk", human::size_on_disk, |one| Some(sums.get(one.name.as_str())?.1))
             .right("Retention", |one| seconds(one.retention_seconds))
-            .buttons(may, |one| button("Delete", "keyspace/delete", &one.name));
+            .text("Fast failover", |one| shown_fast_failover(one))
+            .buttons(may, |one| {
+                html! {
+                    (button("Failover", "keyspace/failover", &one.name))
+                    (button("Delete", "keyspace/delete", &one.name))
+                }
+            });
     let new = html! {
         @if may { (button("New keyspace", "keyspace/new", "")) (button("New etcd keyspace", "keyspace/etcd", "")) }
     };
@@ -57,6 +67,7 @@ pub(super) fn form(verb: &str, context: &PageContext) -> Option<Form> {
                     "retention_seconds",
                     [(0, "off"), (3600, "an hour"), (86_400, "a day")],
                 )
+                .choice("Fast failover", "fast_failover", INITIAL_FAILOVER)
         }
         "etcd" => {
             let effect = html! { "The etcd keyspace " (chosen("name")) " will be created, with one shard." };
@@ -65,7 +76,14 @@ pub(super) fn form(verb: &str, context: &PageContext) -> Option<Form> {
                 .fixed("etcd", true)
                 .number("Replicas", "replicas", "the cluster's default")
                 .choice("Keep overwritten versions", "retention_seconds", [(3600, "an hour"), (86_400, "a day")])
+                .choice("Fast failover", "fast_failover", INITIAL_FAILOVER)
         }
+        "failover" => Form::new(
+            format!("Failover of keyspace {name}"),
+            format!("PATCH /v1/keyspaces/{}", url::encode(name)),
+            "With fast failover, a crashed leader is replaced at once, and lease reads take a quorum round.",
+        )
+        .choice("Fast failover", "fast_failover", [(true, "on"), (false, "off")]),
         "delete" => Form::new(
             format!("Delete keyspace {name}"),
             format!("DELETE /v1/keyspaces/{}", url::encode(name)),

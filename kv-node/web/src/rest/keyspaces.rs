@@ -48,6 +48,8 @@ inputs! {
         #[serde(default)]
         tenant: String,
         audit: Option<Audit>,
+        /// Replaces a crashed leader at once; lease reads then take a quorum round. On by default from feature level 24.
+        fast_failover: Option<bool>,
     }
     struct Update {
         name: String,
@@ -57,6 +59,8 @@ inputs! {
         split: Option<Split>,
         split_bytes: Option<u64>,
         leader_zones: Option<Vec<String>>,
+        /// The only setting of the keyspace `system` that can change.
+        fast_failover: Option<bool>,
     }
     struct Delete {
         name: String,
@@ -121,6 +125,7 @@ async fn create_keyspace(call: Arc<Call>, input: Create) -> RestResult<OneKeyspa
         max_age_seconds,
         tenant,
         audit,
+        fast_failover,
     } = input;
     split_keys.sort();
     let is_range = kind.map_or(etcd, |kind| matches!(kind, Layout::Range));
@@ -135,6 +140,7 @@ async fn create_keyspace(call: Arc<Call>, input: Create) -> RestResult<OneKeyspa
         max_age_seconds,
         tenant,
         etcd,
+        fast_failover,
         is_restoring: false,
         replaces_keyspace_id: 0,
         is_first_use: false,
@@ -144,7 +150,8 @@ async fn create_keyspace(call: Arc<Call>, input: Create) -> RestResult<OneKeyspa
 }
 
 async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspace> {
-    let Update { name, retention_seconds, max_age_seconds, audit, split, split_bytes, leader_zones } = input;
+    let Update { name, retention_seconds, max_age_seconds, audit, split, split_bytes, leader_zones, fast_failover } =
+        input;
     let split = match split {
         None => pb::SplitMode::Unspecified,
         Some(Split::Auto) => pb::SplitMode::Auto,
@@ -161,6 +168,7 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         split,
         split_bytes,
         leader_zones,
+        fast_failover,
         link: None,
         restored_from_cluster_id: String::new(),
         is_redis_copy: None,

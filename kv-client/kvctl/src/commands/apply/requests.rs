@@ -44,6 +44,7 @@ pub(super) fn create_keyspace(change: &Change) -> CreateKeyspaceRequest {
         audit: audit(fields).into(),
         max_age_seconds: fields.number("max_age").unwrap_or(0),
         etcd: fields.flag("etcd"),
+        fast_failover: fast_failover(fields),
         is_restoring: false,
         replaces_keyspace_id: 0,
         is_first_use: false,
@@ -72,8 +73,13 @@ pub(super) fn update_keyspace(change: &Change) -> UpdateKeyspaceRequest {
         split_bytes: fields.number("split_size"),
         leader_zones: fields.has("leader_zones").then_some(LeaderZones { zones }),
         retention_seconds: fields.number("retention"),
+        fast_failover: fast_failover(fields),
         ..UpdateKeyspaceRequest::default()
     }
+}
+
+fn fast_failover(fields: &Fields) -> Option<bool> {
+    fields.has("fast_failover").then(|| fields.flag("fast_failover"))
 }
 
 fn audit(fields: &Fields) -> AuditLevel {

@@ -105,6 +105,7 @@ impl Kind {
                 ("split", Choice(&["auto", "off"]), Mutable),
                 ("split_size", SplitSize, Mutable),
                 ("leader_zones", Zones, Mutable),
+                ("fast_failover", Flag, Mutable),
             ],
             Self::Role => &[("grants", Grants, Mutable)],
             Self::User => &[

@@ -142,6 +142,7 @@ fn keyspace_fields(keyspace: &Keyspace, tenant: &str) -> Fields {
         ("split", text(view.split)),
         ("split_size", Value::Size(view.split_bytes)),
         ("leader_zones", names(&view.leader_zones)),
+        ("fast_failover", Value::Flag(view.fast_failover)),
     ]))
 }
 

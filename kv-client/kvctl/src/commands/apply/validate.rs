@@ -4,7 +4,7 @@
 
 use kv_client::Admin;
 use kv_client::latest::{Latest, ServiceError};
-use kv_proto::levels::{CALLER_RATE_LIMITS, ETCD, USER_ETCD_KEYSPACES};
+use kv_proto::levels::{CALLER_RATE_LIMITS, ETCD, FAST_FAILOVER, USER_ETCD_KEYSPACES};
 use kv_proto::pb::admin::v1::{BackupSchedule, CreateBackupScheduleRequest};
 use kv_proto::timestamp::now_ms;
 
@@ -15,6 +15,7 @@ use super::requests;
 use super::schema::{Kind, ObjectId};
 use super::state::ClusterState;
 use super::value::Value;
+use crate::commands::cluster::keyspace::failover;
 use crate::commands::security::user::{ETCD_KEYSPACES, RATE_LIMITS};
 use crate::io::exit::{Explain as _, Failure, upgrade_needed};
 
@@ -51,6 +52,10 @@ pub(super) async fn rehearse(
     let mut problems = Vec::new();
     for change in changes {
         let error = match (change.id.0, change.action) {
+            (Kind::Keyspace, _) if change.changed.flag("fast_failover") && state.feature_level < FAST_FAILOVER => {
+                problems.push(manifest.problem(&change.id, "fast_failover", failover::unsupported()));
+                None
+            }
             (Kind::Keyspace, Action::Create) => {
                 let mut request = requests::create_keyspace(change);
                 if !state.objects.contains_key(&(Kind::Tenant, request.tenant.clone())) {

@@ -5,6 +5,7 @@
 
 pub(crate) mod effects;
 mod etcd_store;
+pub(crate) mod failover;
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -21,9 +22,10 @@ use kv_proto::pb::admin::v1::{
 use kv_view::doctor::redis_keyspaces::{blocks_redis, has_redis_port};
 use kv_view::etcd_store::StoreView;
 use kv_view::human;
-use kv_view::keyspaces::{KeyspaceView, shown_kind, shown_state};
+use kv_view::keyspaces::{KeyspaceView, shown_fast_failover, shown_kind, shown_state};
 use serde_json::{Map, json};
 
+use self::failover::FastFailoverArg;
 use crate::context::Context;
 use crate::io::duration;
 use crate::io::exit::{Exit, Failure, upgrade_needed};
@@ -87,6 +89,9 @@ pub(crate) struct KeyspaceChanges {
     /// Preferred zones for shard leaders; '' for any zone
     #[arg(long, value_name = "ZONE,...", value_delimiter = ',')]
     leader_zones: Option<Vec<String>>,
+    /// Replace a crashed leader at once, at the cost of slower lease reads: on or off
+    #[arg(long, value_name = "MODE", hide_possible_values = true)]
+    fast_failover: Option<FastFailoverArg>,
 }
 
 /// Parses a duration that is sent in whole seconds, where 0 turns the setting off.
@@ -111,6 +116,7 @@ impl KeyspaceChanges {
             split_bytes: self.split_size.map(|size| size.as_u64()),
             leader_zones: self.leader_zones.as_ref().map(zones),
             retention_seconds: self.retention.map(|retention| retention.as_secs()),
+            fast_failover: self.fast_failover.map(FastFailoverArg::is_on),
             ..UpdateKeyspaceRequest::default()
         }
     }
@@ -169,6 +175,9 @@ pub(crate) struct CreateArgs {
     /// Maximum TTL of every key, counted from its write; 0s for no limit
     #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = seconds)]
     max_age: Duration,
+    /// Replace a crashed leader at once, at the cost of slower lease reads: on (default) or off
+    #[arg(long, value_name = "MODE", hide_possible_values = true)]
+    fast_failover: Option<FastFailoverArg>,
     /// Return before the keyspace is ready
     #[arg(long)]
     no_wait: bool,
@@ -231,11 +240,14 @@ impl Context {
 
     async fn update_keyspace(&self, request: UpdateKeyspaceRequest, yes: bool) -> Result<Exit, Failure> {
         let name = values::show(request.name.as_bytes());
+        let fast_failover = request.fast_failover;
+        self.check_failover_level(fast_failover).await?;
         let losses = self.update_losses(&request).await?;
         let warnings: Vec<_> = losses.iter().map(|loss| format!("keyspace {name}: discards {loss}")).collect();
         self.confirm_losses(&warnings, yes).await?;
         let zones = request.leader_zones.clone().unwrap_or_default().zones;
         let changed = self.write(&format!("change keyspace {name}"), self.admin().update_keyspace(request)).await?;
+        failover::check_applied(fast_failover, changed.keyspace.as_ref())?;
         self.note_blocked_database(changed.keyspace.as_ref());
         self.note_empty_zones(&zones).await;
         let listing = KeyspaceListing { keyspace: changed.keyspace, shards: 0 };
@@ -309,6 +321,8 @@ impl Context {
         let mut split_keys = args.split.iter().map(|key| self.key(key)).collect::<Result<Vec<_>, _>>()?;
         split_keys.sort();
         let shards = if split_keys.is_empty() { args.shards } else { u32::try_from(split_keys.len() + 1).unwrap_or(0) };
+        let fast_failover = args.fast_failover.map(FastFailoverArg::is_on);
+        self.check_failover_level(fast_failover).await?;
         let request = CreateKeyspaceRequest {
             name: args.name.clone(),
             kind: if args.range || args.etcd { KeyspaceKind::Range } else { KeyspaceKind::Hash }.into(),
@@ -320,6 +334,7 @@ impl Context {
             audit: args.audit.map_or(0, |level| AuditLevel::from(level).into()),
             max_age_seconds: args.max_age.as_secs(),
             etcd: args.etcd,
+            fast_failover,
             is_restoring: false,
             replaces_keyspace_id: 0,
             is_first_use: false,
@@ -336,6 +351,7 @@ impl Context {
         if args.etcd && response.keyspace.as_ref().is_some_and(|keyspace| keyspace.etcd.is_none()) {
             return Err(too_old().advise(format!("an ordinary keyspace was created: kvctl keyspace delete {name}")));
         }
+        failover::check_applied(fast_failover, response.keyspace.as_ref())?;
         self.note_blocked_database(response.keyspace.as_ref());
         let mut listing = KeyspaceListing { keyspace: response.keyspace, shards };
         if !args.no_wait {
@@ -402,6 +418,7 @@ fn table(keyspaces: &[KeyspaceListing]) -> Grid {
         "SPLIT=auto",
         "LEADERS IN=-",
         ">ID?",
+        "FAST FAILOVER?",
     ]);
     for listing in keyspaces {
         let keyspace = listing.keyspace.clone().unwrap_or_default();
@@ -422,6 +439,7 @@ fn table(keyspaces: &[KeyspaceListing]) -> Grid {
             splitting(&keyspace).into(),
             if zones.is_empty() { human::NOTHING.into() } else { zones.join(", ").into() },
             keyspace.keyspace_id.into(),
+            shown_fast_failover(&keyspace).into(),
         ]);
     }
     grid
@@ -442,6 +460,7 @@ mod tests {
             retention_seconds,
             state: KeyspaceState::Ready.into(),
             epoch: 1,
+            fast_failover: name == "default",
             ..Keyspace::default()
         };
         let list = [
@@ -449,18 +468,18 @@ mod tests {
             KeyspaceListing { keyspace: Some(keyspace("orders", KeyspaceKind::Range, 86_400)), shards: 1 },
         ];
         let expected = "\
-NAME     KIND   SHARDS  REPLICAS  RETENTION  STATE  ID
-default  hash        6         3       none  ready   2
-orders   range       1         3      1d 0h  ready   2";
+NAME     KIND   SHARDS  REPLICAS  RETENTION  STATE  ID  FAST FAILOVER
+default  hash        6         3       none  ready   2  on
+orders   range       1         3      1d 0h  ready   2  off";
         assert_eq!(table(&list).render(Style::default()), expected);
 
         let mut list = list;
         list[0].keyspace.as_mut().unwrap().split_bytes = 2 << 30;
         list[1].keyspace.as_mut().unwrap().leader_zones = vec!["eu-1".into(), "eu-2".into()];
         let expected = "\
-NAME     KIND   SHARDS  REPLICAS  RETENTION  STATE  SPLIT       LEADERS IN  ID
-default  hash        6         3       none  ready  at 2.0 GiB  -            2
-orders   range       1         3      1d 0h  ready  auto        eu-1, eu-2   2";
+NAME     KIND   SHARDS  REPLICAS  RETENTION  STATE  SPLIT       LEADERS IN  ID  FAST FAILOVER
+default  hash        6         3       none  ready  at 2.0 GiB  -            2  on
+orders   range       1         3      1d 0h  ready  auto        eu-1, eu-2   2  off";
         assert_eq!(table(&list).render(Style::default()), expected);
     }
 }

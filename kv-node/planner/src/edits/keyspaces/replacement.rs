@@ -37,6 +37,7 @@ pub(super) fn stage(
     etcd.replaces_keyspace_id = replaced_id;
     etcd.original_keyspace_id = replaced.store_id();
     staging.leader_zones.clone_from(&replaced.leader_zones);
+    staging.fast_failover = replaced.fast_failover;
     change.watch(RecordKey::Keyspace(replaced_id));
     Ok(())
 }
@@ -110,6 +111,7 @@ fn successor(replaced: &Keyspace, staging: &Keyspace, now_ms: u64) -> Keyspace {
         name: replaced.name.clone(),
         tenant_id: replaced.tenant_id,
         audit: replaced.audit,
+        fast_failover: replaced.fast_failover,
         leader_zones: replaced.leader_zones.clone(),
         retention_seconds: replaced.retention_seconds,
         first_retention_seconds: staging.first_retention_seconds.or(Some(staging.retention_seconds)),

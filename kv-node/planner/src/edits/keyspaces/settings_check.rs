@@ -7,6 +7,7 @@ use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, Keyspace, KeyspaceState, Up
 use kv_proto::redis_rows::BlockingSetting;
 
 use super::etcd::check_etcd_level;
+use super::failover::check_fast_failover;
 
 /// Checks a creation on the node that receives it. The catalog's leader may run an earlier release, which would create
 /// an ordinary keyspace instead of an etcd keyspace.
@@ -15,6 +16,7 @@ pub fn check_request(view: &CatalogView, request: &CreateKeyspaceRequest) -> Res
     if view.members().next().is_some() {
         check_etcd_level(view.feature_levels().0, request)?;
     }
+    check_fast_failover(view, request.fast_failover)?;
     check_create(view.keyspace(&request.name), request)
 }
 
