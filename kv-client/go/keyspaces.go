@@ -58,10 +58,22 @@ type KeyspaceInfo struct {
 // CreateKeyspace creates a keyspace, and returns a handle for it once it is ready. It fails with [ErrAlreadyExists] if
 // the name is taken.
 func (c *Client) CreateKeyspace(ctx context.Context, name string, options KeyspaceOptions) (*Client, error) {
+	return c.createKeyspace(ctx, name, options, nil)
+}
+
+// CreateKeyspaceWithoutFastFailover is like [Client.CreateKeyspace]. The keyspace serves lease reads without a quorum
+// round, and replaces a crashed leader later.
+func (c *Client) CreateKeyspaceWithoutFastFailover(ctx context.Context, name string, options KeyspaceOptions) (*Client, error) {
+	fastFailover := false
+	return c.createKeyspace(ctx, name, options, &fastFailover)
+}
+
+func (c *Client) createKeyspace(ctx context.Context, name string, options KeyspaceOptions, fastFailover *bool) (*Client, error) {
 	request, err := options.request(name)
 	if err != nil {
 		return nil, err
 	}
+	request.FastFailover = fastFailover
 	effect := execute.Change
 	if options.IfNotExists {
 		effect = execute.IdempotentChange

@@ -39,7 +39,8 @@ func Linearizable() ReadMode {
 	return ReadMode{}
 }
 
-// LeaderLease is linearizable as long as clock drift stays within the cluster's bound, and saves a quorum round trip.
+// LeaderLease is linearizable as long as clock drift stays within the cluster's bound. It saves a quorum round trip
+// in a keyspace without fast failover.
 func LeaderLease() ReadMode {
 	return ReadMode{consistency: pb.Consistency_CONSISTENCY_LEASE}
 }

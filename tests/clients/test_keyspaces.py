@@ -1,5 +1,6 @@
 """Creates, lists and deletes keyspaces with each client, against `kv-node --dev` and against a cluster."""
 
+import json
 import tempfile
 import unittest
 from collections.abc import Callable
@@ -95,6 +96,16 @@ class Keyspaces(unittest.TestCase):
         with self.assertRaises(FailedError) as raised:
             sent.result(WAIT_SECONDS)
         self.assertEqual((raised.exception.reason, raised.exception.outcome), ("OUTCOME_UNKNOWN", "UNKNOWN"))
+
+    def test_a_keyspace_has_fast_failover_unless_it_opts_out(self) -> None:
+        def test(kv: Handle, name: str) -> None:
+            for is_off in (False, True):
+                kv.call("create_keyspace", name=name, shards=1, without_fast_failover=is_off)
+                described = json.loads(kvctl([self.node], "-o", "json", "keyspace", "describe", name))
+                self.assertEqual(described["keyspace"]["fast_failover"], not is_off)
+                kv.call("delete_keyspace", name=name)
+
+        self.for_each(test)
 
     def test_a_keyspace_is_usable_and_listed_with_its_options_until_it_is_deleted(self) -> None:
         def test(kv: Handle, name: str) -> None:

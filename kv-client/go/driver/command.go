@@ -83,7 +83,7 @@ type command struct {
 	Owner              *kv.Owner
 	Reverse, All       bool
 	DryRun             bool        `json:"dry_run"`
-	Delta              int64       `json:",string"`
+	Delta, Min, Max    *int64      `json:",string"`
 	AfterVersion       *kv.Version `json:"after_version,string"`
 	Consumer           string
 	Partitions         *int
@@ -93,6 +93,7 @@ type command struct {
 	Shards, Replicas int
 	SplitKeys        []text `json:"split_keys"`
 	Retention        millis `json:"retention_ms"`
+	NoFastFailover   bool   `json:"without_fast_failover"`
 	IfNotExists      bool   `json:"if_not_exists"`
 }
 

@@ -14,7 +14,11 @@ func createKeyspace(ctx context.Context, client *kv.Client, c *command) error {
 	for _, key := range c.SplitKeys {
 		options.SplitKeys = append(options.SplitKeys, string(key))
 	}
-	_, err := client.CreateKeyspace(ctx, c.Name, options)
+	create := client.CreateKeyspace
+	if c.NoFastFailover {
+		create = client.CreateKeyspaceWithoutFastFailover
+	}
+	_, err := create(ctx, c.Name, options)
 	return err
 }
 

@@ -144,6 +144,7 @@ record Fields(JsonObject json) {
         options = has("shards") ? options.shards(json.get("shards").getAsInt()) : options;
         options = has("replicas") ? options.replicas(json.get("replicas").getAsInt()) : options;
         options = options.retention(millis("retention_ms").orElse(Duration.ZERO));
+        options = flag("without_fast_failover") ? options.withoutFastFailover() : options;
         return flag("if_not_exists") ? options.ifNotExists() : options;
     }
 

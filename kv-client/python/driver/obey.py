@@ -102,7 +102,9 @@ def condition(told: Json) -> kv.Condition:
     return kv.Condition(**options(told, "key", "value", "version", "exists"))
 
 
-def operation(told: Json) -> kv.Put | kv.Delete:
+def operation(told: Json) -> kv.Operation:
+    if integers := {name: int(text) for name, text in options(told, "delta", "min", "max").items()}:
+        return kv.Add(raw(told["key"]), **integers, **options(told, "ttl_ms"))
     if told.get("value") is None:
         return kv.Delete(raw(told["key"]))
     return kv.Put(**options(told, "key", "value", "ttl_ms"))
@@ -150,7 +152,7 @@ class Driver:
         await got(self.clients[request["client"]].close())
 
     async def create_keyspace(self, request: Json) -> None:
-        settings = ("kind", "shards", "split_keys", "replicas", "retention_ms")
+        settings = ("kind", "shards", "split_keys", "replicas", "retention_ms", "without_fast_failover")
         given = options(request, "name", *settings, "if_not_exists", "timeout_ms")
         created: object = self.clients[request["client"]].create_keyspace(**given)
         await got(created)
@@ -215,7 +217,12 @@ class Driver:
         if request.get("guard"):
             when.append(self._locks[request["guard"]].guard)
         operations, given = map(operation, request.get("operations", ())), options(request, "timeout_ms")
-        return written(await got(self._keys(request).batch(operations, when=when, **given)))
+        try:
+            result = await got(self._keys(request).batch(operations, when=when, **given))
+        except kv.OutOfBoundsError as error:
+            fields = {"key": error.key.decode("latin-1"), "operation": error.operation, "current": str(error.current)}
+            return {"applied": False, "message": str(error), **fields}
+        return written(result) | ({"values": list(map(str, result.values))} if result else {})
 
     async def expire(self, request: Json) -> Json:
         given: Json = {"ttl": None} | options(request, "key", "ttl_ms", "timeout_ms")

@@ -12,11 +12,24 @@ import {
     type LeaderWatch,
     type Lease,
     type Lock,
+    OutOfBoundsError,
     VERSION,
     type Watch,
 } from "kv-client";
 import { Steered } from "./steered.mjs";
-import { bounds, bytes, condition, entry, event, type Message, mode, modeName, operation, read } from "./words.mjs";
+import {
+    bounds,
+    bytes,
+    condition,
+    entry,
+    event,
+    type Message,
+    mode,
+    modeName,
+    operation,
+    read,
+    text,
+} from "./words.mjs";
 
 /** What the caller has made, by the names that it gave. */
 class Named<T> extends Map<string, T> {
@@ -92,7 +105,8 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
     close: (m) => clients.of(m.client).close(),
     async create_keyspace(m) {
         const { kind, shards, replicas, retention_ms: retentionMs, if_not_exists: ifNotExists } = m;
-        const settings = { kind, shards, splitKeys: m.split_keys?.map(bytes), replicas, retentionMs, ifNotExists };
+        const policy = { replicas, retentionMs, withoutFastFailover: m.without_fast_failover };
+        const settings = { kind, shards, splitKeys: m.split_keys?.map(bytes), ...policy, ifNotExists };
         await clients.of(m.client).createKeyspace(m.name, { ...settings, ...options(m) });
     },
     async keyspaces(m) {
@@ -140,10 +154,18 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
             ...m.conditions.map(condition),
             ...(m.guard === undefined ? [] : [locks.of(m.guard).guard]),
         ];
-        const result = await keys(m).batch({ conditions, operations: m.operations.map(operation) }, options(m));
-        return result.applied
-            ? { applied: true, version: result.version }
-            : { applied: false, failed_condition: result.failedCondition, current: entry(result.current) };
+        try {
+            const result = await keys(m).batch({ conditions, operations: m.operations.map(operation) }, options(m));
+            return result.applied
+                ? { applied: true, version: result.version, values: result.values ?? [] }
+                : { applied: false, failed_condition: result.failedCondition, current: entry(result.current) };
+        } catch (error) {
+            if (!(error instanceof OutOfBoundsError)) {
+                throw error;
+            }
+            const { key, current, message } = error;
+            return { applied: false, key: text(key), operation: error.operation, current, message };
+        }
     },
     expire: async (m) => ({
         exists: await keys(m).expire(bytes(m.key), m.ttl_ms ?? Number.POSITIVE_INFINITY, options(m)),

@@ -1,6 +1,6 @@
 // The driver's JSON commands, and their conversion to and from the client's types.
 
-import type { Bounds, Condition, Entry, KeyspaceKind, LockMode, Operation, Read, WatchEvent } from "kv-client";
+import type { Add, Bounds, Condition, Entry, KeyspaceKind, LockMode, Operation, Read, WatchEvent } from "kv-client";
 
 interface ConditionWords {
     key: string;
@@ -43,7 +43,7 @@ export interface Message {
     keep_ms?: number;
     condition: ConditionWords;
     conditions: ConditionWords[];
-    operations: { key: string; value?: string; ttl_ms?: number }[];
+    operations: { key: string; value?: string; ttl_ms?: number; delta?: string; min?: string; max?: string }[];
     guard?: string;
     txn?: string;
     fail?: boolean;
@@ -68,6 +68,7 @@ export interface Message {
     split_keys?: string[];
     replicas?: number;
     retention_ms?: number;
+    without_fast_failover?: boolean;
     if_not_exists?: boolean;
 }
 
@@ -107,7 +108,11 @@ export function condition({ key, value, version, exists }: ConditionWords): Cond
         : { key: bytes(key), version: BigInt(version) };
 }
 
-export function operation({ key, value, ttl_ms }: Message["operations"][number]): Operation {
+export function operation({ key, value, ttl_ms, delta, min, max }: Message["operations"][number]): Operation | Add {
+    if (delta !== undefined) {
+        const bound = (limit?: string) => (limit === undefined ? undefined : BigInt(limit));
+        return { add: bytes(key), delta: BigInt(delta), min: bound(min), max: bound(max), ttlMs: ttl_ms };
+    }
     return value === undefined ? { delete: bytes(key) } : { put: bytes(key), value: bytes(value), ttlMs: ttl_ms };
 }
 

@@ -27,7 +27,6 @@ from .data import (
     ConsumerListing,
     ConsumerState,
     Data,
-    Delete,
     Deleted,
     Entry,
     HasId,
@@ -35,7 +34,7 @@ from .data import (
     KeyspaceInfo,
     KeyspaceKind,
     LockMode,
-    Put,
+    Operation,
     RangeDeleted,
     Read,
     Seconds,
@@ -183,7 +182,7 @@ class Keyspace(KeyspaceBase):
         return run(writes.compare_and_set(scope, condition, value, arguments.expiry(ttl, lease), deadline))
 
     def batch(
-        self, operations: Iterable[Put | Delete], *, when: Iterable[Condition] = (), timeout: Seconds | None = None
+        self, operations: Iterable[Operation], *, when: Iterable[Condition] = (), timeout: Seconds | None = None
     ) -> Written:
         """Applies all operations atomically if all conditions hold, and none otherwise. The keys may span shards."""
         scope, deadline = self._begin(timeout)
@@ -328,6 +327,7 @@ class Client(ClientBase, Keyspace):
         split_keys: Iterable[Data] = (),
         replicas: int | None = None,
         retention: Seconds = 0,
+        without_fast_failover: bool = False,
         if_not_exists: bool = False,
         timeout: Seconds | None = None,
     ) -> Keyspace:
@@ -340,12 +340,13 @@ class Client(ClientBase, Keyspace):
             split_keys: The first keys of the second and later shards of a range keyspace.
             replicas: The copies of each shard: 1, 3, 5 or 7. By default 3, or fewer in a smaller cluster.
             retention: How long overwritten versions are kept.
+            without_fast_failover: Serves lease reads without a quorum round, and replaces a crashed leader later.
             if_not_exists: Accepts an existing keyspace of the same kind, and leaves its settings unchanged. The call
                 is then safe to repeat.
             timeout: Overrides the client's timeout.
         """
         scope, deadline = self._begin(timeout)
-        request = keyspaces.creation(name, kind, shards, split_keys, replicas, retention)
+        request = keyspaces.creation(name, kind, shards, split_keys, replicas, retention, without_fast_failover)
         run(keyspaces.create(scope, self._handle.scope(name), request, if_not_exists, deadline))
         return self.keyspace(name)
 

@@ -45,7 +45,8 @@ class Snapshot:
 Read: TypeAlias = Literal["linearizable", "lease"] | Stale | Snapshot
 """The consistency level of a read.
 
-"linearizable" and "lease" both see every acknowledged write. "lease" is faster, but relies on bounded clock drift.
+"linearizable" and "lease" both see every acknowledged write. In a keyspace without fast failover, "lease" is faster,
+but relies on bounded clock drift.
 """
 
 
@@ -86,6 +87,27 @@ class Delete:
 
 
 @dataclass(frozen=True)
+class Add:
+    """Adds to a counter in a batch, without conflicting with other adds. Needs feature level 24.
+
+    If the conditions hold but the sum is below `min` or above `max`, the whole batch raises `OutOfBoundsError`.
+    A missing key counts as 0, and only a new key gets the TTL or the lease.
+    """
+
+    key: Data
+    delta: int
+    _: KW_ONLY
+    min: int | None = None
+    max: int | None = None
+    ttl: Seconds | None = None
+    lease: HasId | int | None = None
+
+
+Operation: TypeAlias = Put | Delete | Add
+"""One write of a batch."""
+
+
+@dataclass(frozen=True)
 class Written:
     """The result of a conditional write; truthy if it was applied. A failed condition does not raise."""
 
@@ -96,6 +118,8 @@ class Written:
     """The index of the first failed condition."""
     current: Entry | None = None
     """The current entry of the failed condition's key, or None if the key does not exist."""
+    values: tuple[int, ...] = ()
+    """The counter's value after each `Add` of an applied batch, in order."""
 
     def __bool__(self) -> bool:
         return self.applied

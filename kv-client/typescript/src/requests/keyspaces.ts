@@ -33,6 +33,8 @@ export interface CreateKeyspaceOptions extends CallOptions {
     readonly replicas?: number | undefined;
     /** How long overwritten versions are kept, rounded up to seconds. By default they are not kept. */
     readonly retentionMs?: number | undefined;
+    /** Serves lease reads without a quorum round, and replaces a crashed leader later. */
+    readonly withoutFastFailover?: boolean | undefined;
     /** Accepts an existing keyspace of the same kind, and leaves its settings unchanged. The call is then safe to repeat. */
     readonly ifNotExists?: boolean | undefined;
 }
@@ -117,6 +119,7 @@ function toRequest(name: string, options: CreateKeyspaceOptions): pb.CreateKeysp
         isRedisCopy: false,
         replacesKeyspaceId: 0,
         isFirstUse: false,
+        fastFailover: checkFlag("withoutFastFailover", options.withoutFastFailover ?? false) ? false : undefined,
     };
 }
 

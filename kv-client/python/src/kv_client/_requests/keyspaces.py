@@ -26,6 +26,7 @@ def creation(
     split_keys: Iterable[Data],
     replicas: int | None,
     retention: Seconds,
+    without_fast_failover: bool,
 ) -> pb.CreateKeyspaceRequest:
     if kind not in ("hash", "range"):
         raise arguments.invalid("kind", f'must be "hash" or "range", not {kind!r}')
@@ -37,6 +38,7 @@ def creation(
         split_keys=[arguments.data(key, "split_keys", arguments.KEY_BYTES_MAX) for key in keys],
         replicas=0 if replicas is None else arguments.number(replicas, "replicas", 1, UINT32_MAX),
         retention_seconds=math.ceil(arguments.seconds(retention, "retention", may_be_zero=True)),
+        fast_failover=False if arguments.typed(without_fast_failover, bool, "without_fast_failover") else None,
     )
 
 

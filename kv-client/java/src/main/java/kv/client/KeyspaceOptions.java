@@ -50,6 +50,11 @@ public final class KeyspaceOptions {
         return new KeyspaceOptions(wire.toBuilder().setRetentionSeconds(seconds), ifNotExists);
     }
 
+    /** Serves lease reads without a quorum round, and replaces a crashed leader later. */
+    public KeyspaceOptions withoutFastFailover() {
+        return new KeyspaceOptions(wire.toBuilder().setFastFailover(false), ifNotExists);
+    }
+
     /**
      * Accepts an existing keyspace of the same kind, and leaves its settings unchanged. The creation is then safe to
      * repeat.

@@ -8,7 +8,7 @@ public final class ReadMode {
     /** Sees every write that was acknowledged before it began. The default. */
     public static final ReadMode LINEARIZABLE = new ReadMode(options(Kv.Consistency.CONSISTENCY_LINEARIZABLE));
 
-    /** Linearizable as long as clock drift stays within its bound. Saves a quorum round trip. */
+    /** Linearizable while clock drift stays within its bound. Saves a quorum round trip if fast failover is off. */
     public static final ReadMode LEASE = new ReadMode(options(Kv.Consistency.CONSISTENCY_LEASE));
 
     /** Any replica's state, however old. */
