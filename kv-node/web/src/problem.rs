@@ -62,6 +62,7 @@ pub(crate) struct Details {
     pub(crate) cause: Option<ServiceError>,
 }
 
+/// The add that refused a batch.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 struct BoundViolation {
     #[serde(flatten)]
