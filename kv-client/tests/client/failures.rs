@@ -22,7 +22,7 @@ pub(crate) fn soon() -> Instant {
     Instant::now() + HANG_TIMEOUT
 }
 
-async fn eventually(what: &str, holds: impl Fn() -> bool) {
+pub(crate) async fn eventually(what: &str, holds: impl Fn() -> bool) {
     let deadline = soon();
     while !holds() {
         assert!(Instant::now() < deadline, "timed out waiting for: {what}");
@@ -38,7 +38,7 @@ pub(crate) async fn call(
     node.call(fake::CLUSTER, |cluster| get(cluster, key), deadline).await
 }
 
-fn get(cluster_id: String, key: &str) -> pipeline_call::Request {
+pub(crate) fn get(cluster_id: String, key: &str) -> pipeline_call::Request {
     let header = pb::RequestHeader {
         cluster_id,
         shard_id: 10,
@@ -310,30 +310,6 @@ async fn a_request_that_is_dropped_leaves_no_pending_call() {
         assert_eq!(node.pending(), 0);
     }
     assert!(call(&node, "a", soon()).await.is_ok(), "the stream stays usable");
-}
-
-#[tokio::test]
-async fn pending_calls_are_counted_on_the_streams_of_all_tenants() {
-    let cluster = Fake::hashed(1, 1);
-    let pool = NodePool::new(options(NEVER));
-    let node = pool.get(&cluster.address(1));
-    cluster.script(1, [Act::Hold, Act::Hold, Act::Hold]);
-    let ask = |tenant| node.call_for_tenant(tenant, fake::CLUSTER, |cluster| get(cluster, "a").into(), soon());
-    let mut asked = Box::pin(join_all((0..3).map(ask)));
-    tokio::select! {
-        results = &mut asked => panic!("the node holds the calls, but answered {results:?}"),
-        () = cluster.until(|inner| inner.sent.len() == 3) => assert_eq!(node.pending(), 3),
-    }
-}
-
-#[tokio::test]
-async fn a_node_is_unavailable_as_soon_as_its_stream_breaks() {
-    let mut cluster = Fake::hashed(1, 1);
-    let pool = NodePool::new(options(NEVER));
-    let node = pool.get(&cluster.address(1));
-    call(&node, "a", soon()).await.unwrap();
-    cluster.kill(1);
-    eventually("the circuit opens without another call", || !node.is_available()).await;
 }
 
 #[tokio::test]
