@@ -73,12 +73,22 @@ def _native_api() -> Iterator[Goal]:
     yield versus("transaction over two shards, 1 client: median / a put's", source, "put of one key", at_most=2.2)
     source = Source("transactions", "64", REQUESTS, "payment between two of ten accounts")
     yield Goal("payments among ten accounts, 64 clients", source, at_least=1000)
+    source = Source("payments", "64", REQUESTS, "add")
+    yield versus("payments with `add` on one shard / batches of two blind puts", source, "blind puts", at_least=0.7)
+    yield versus("payments with `add` on one shard / PostgreSQL's with 64 connections", source, "postgres", at_least=5)
 
 
 def _background_work() -> Iterator[Goal]:
-    pause = Source("failover", "leader killed", "pause of writes")
-    yield Goal("failover: median pause of writes", pause, at_most=1000, judges_median=True)
-    yield Goal("failover: worst pause of writes", pause, at_most=2000)
+    pause = Source("failover", "killed", "pause of writes")
+    for title, source, bound in [
+        ("`kill -9`", pause, 100),
+        ("`kill -9` with fast failover off", replace(pause, load="killed with a lease"), 500),
+        ("a killed container, Redis client", replace(pause, load="container killed", system="kv redis"), 200),
+        ("a frozen leader", replace(pause, load="frozen"), 1000),
+        ("`kill -9`, the last of 300 shards", replace(pause, load="many shards"), 1000),
+    ]:
+        yield Goal(f"failover, {title}: median pause of writes", source, at_most=bound, judges_median=True)
+    yield Goal("failover, `kill -9`: worst pause of writes", pause, at_most=2000)
     yield Goal("expiry: seconds from the last expiry to its removal", Source("expiry", "removal", "time"), at_most=15)
     source = Source("expiry", "put", "p99", "keys expire")
     yield versus("expiry: p99 of other puts / without expiry", source, "alone", at_most=2)

@@ -34,6 +34,20 @@ REDIS_LOADS = {
     "keys": "commands",
     "kv grpc": "kv through gRPC",
 }
+FAILOVER = {
+    "killed": "`kill -9`",
+    "killed with a lease": "`kill -9`, fast failover off",
+    "container killed": "a killed container",
+    "frozen": "a frozen leader",
+    "kv redis": "Redis",
+    "kv rest": "REST",
+    "kv etcd": "etcd API",
+}
+PAYMENTS = {
+    REQUESTS: "commits",
+    "blind puts": "batch of two blind puts",
+    "add": "batch with bounded `add`",
+}
 LIMITS = {
     "fdatasync-append": "fdatasync after an append of 512 B, one file",
     "fdatasync-preallocated": "fdatasync after a write of 512 B into preallocated space",
@@ -101,7 +115,38 @@ SECTIONS = {
             )
         ]
     ),
-    "failover": Section([Table()]),
+    "payments": Section(
+        [
+            Table(
+                [REQUESTS],
+                ["p50", "p99"],
+                systems=systems,
+                baseline=systems[0],
+                load_header="clients",
+                system_header="load",
+                titles=PAYMENTS,
+            )
+            for systems in [["blind puts", "add", "transaction"], ["postgres", "postgres pooled", "add"]]
+        ]
+    ),
+    "failover": Section(
+        [
+            Table(["pause of writes"], baseline="etcd", load_header="failure", titles=FAILOVER),
+            Table(
+                ["pause of writes"],
+                ["errors"],
+                systems=["kv redis", "kv rest", "kv etcd"],
+                load_header="failure",
+                system_header="client at a surviving node",
+                titles=FAILOVER,
+            ),
+        ],
+        [
+            "Each client waits {interval_ms} ms between its writes, which a pause includes.",
+            "The etcd client sends an unanswered write again every {etcd_hedge_ms} ms, on both systems.",
+            "In the first table, kv has its Rust client.",
+        ],
+    ),
     "splits": Section(
         [puts("before the split", "the key moves", "the key stays"), Table()],
         ["16 paced clients write during {splits} splits."],

@@ -7,7 +7,7 @@ from statistics import mean, median
 
 from bench_models import size
 from bench_results import BASELINE, FAILED, REQUESTS, Machine, Run, Runs, Source
-from bench_tables import describe_machine, exact, number, quantity, ratio, unique
+from bench_tables import describe_machine, exact, number, quantity, ratio, span, unique
 from markdown import paragraph, significant, table
 
 RESULTS = "docs/results/benchmarks.md"
@@ -17,10 +17,12 @@ HEADLINE = [
     ("Durable puts", Source("etcd", "put-256", REQUESTS), "etcd", ""),
     ("Linearizable gets", Source("etcd", "get-256", REQUESTS), "etcd", ""),
     ("Median latency of a put, 1 client", Source("etcd", "put-1", "p50"), "etcd", ""),
+    ("Pause after `kill -9` of the leader, 1 client", Source("failover", "killed", "pause of writes"), "etcd", ""),
     ("Kubernetes updates, etcd API, {clients} clients", Source("etcd-requests", "update", "throughput"), BASELINE, ""),
     ("Redis SET", Source("redis", "set-256", REQUESTS), "redis", ""),
     ("Redis ZADD", Source("redis", "zadd-256", REQUESTS), "redis", ""),
     ("Puts on 256 shards", Source("shards", "put-256", REQUESTS, "3 nodes, 256 shards"), "3 nodes, 1 shard", "1 shard"),
+    ("Contended payments with `add`, 64 clients", Source("payments", "64", REQUESTS, "add"), "postgres pooled", ""),
     (
         "Contended transactions, 8 shards, 64 clients",
         Source("transactions", "64", REQUESTS, "payment between two of ten accounts"),
@@ -80,7 +82,8 @@ def headline(runs: Runs, results_page: str = "") -> str | None:
         lines.append([label, figures[0], against, figures[1], significant(value, 2)])
     if not lines:
         return None
-    rounds = " or ".join(unique(str(run.round_count) for run in quoted))
+    counts = sorted({run.round_count for run in quoted})
+    rounds = " or ".join(map(str, counts)) if len(counts) <= 2 else span(counts)
     cores = " or ".join(unique(str(run.machine.cores) for run in quoted))
     builds = " They come from several builds." if len({run.machine for run in quoted}) > 1 else ""
     conditions = (

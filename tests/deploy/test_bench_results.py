@@ -72,7 +72,8 @@ class Pages(unittest.TestCase):
                 self.assertTrue(render(run, table), f"{name}: {table}")
         for goal in GOALS:
             self.assertEqual(judge(goal, runs).is_met is None, goal.source.benchmark not in runs, goal.title)
-        self.assertEqual((headline(runs) or "").count("\n| "), len(HEADLINE))
+        measured = [title for title, source, _, _ in HEADLINE if source.benchmark in runs]
+        self.assertEqual((headline(runs) or "").count("\n| "), len(measured))
 
     def test_only_the_named_block_is_replaced(self) -> None:
         page = "a\n<!-- x: written by b -->\nold\n<!-- /x -->\n<!-- y -->\nkept\n<!-- /y -->\n"

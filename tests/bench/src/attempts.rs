@@ -191,12 +191,12 @@ mod tests {
 
     #[test]
     fn a_new_build_replaces_all_results_but_the_standalone_ones() {
-        let old = vec![attempt("failover", "old", QUIET), attempt("dev", "old", QUIET)];
+        let old = vec![attempt("splits", "old", QUIET), attempt("dev", "old", QUIET)];
         let merge = |name, binary, allow| attempts(vec![attempt(name, binary, QUIET)]).merge_into(old.clone(), allow);
-        assert!(merge("etcd", "new", false).unwrap_err().to_string().contains("failover"));
+        assert!(merge("etcd", "new", false).unwrap_err().to_string().contains("splits"));
         assert_eq!(names(merge("etcd", "new", true).unwrap()), ["dev", "etcd"]);
-        assert_eq!(names(merge("etcd", "old", false).unwrap()), ["failover", "dev", "etcd"]);
-        assert_eq!(names(merge("capacity", "new", false).unwrap()), ["failover", "dev", "capacity"]);
+        assert_eq!(names(merge("etcd", "old", false).unwrap()), ["splits", "dev", "etcd"]);
+        assert_eq!(names(merge("capacity", "new", false).unwrap()), ["splits", "dev", "capacity"]);
         let standard = BENCHMARKS.iter().filter(|one| one.group == Group::Standard);
         let complete = attempts(standard.map(|one| attempt(one.name, "new", QUIET)).collect());
         let kept =

@@ -18,17 +18,28 @@ use crate::measurements::redis::servers::{Peers, Program};
 use crate::measurements::watched::Extent;
 use crate::measurements::{
     backups, capacity, compression, connections, etcd_api, expiring, failover, footprint, limits, memory_node,
-    overload, redis, scaling, security, splitting, transactions, versus, watched,
+    overload, payments, redis, scaling, security, splitting, transactions, versus, watched,
 };
 use crate::results::Run;
+use crate::rounds::Rounds;
 use crate::shapes::{SHAPES, Shape};
 use crate::smoke::Size;
 
 /// For a benchmark that repeats a fixed amount of work.
 const UNTIMED: Option<(u64, f64)> = Some((3, 0.0));
 /// These benchmarks have too many loads for rounds that span the default `flush_interval`, so they shorten it.
-const SHORT_FLUSH_INTERVAL: [&str; 9] =
-    ["shards", "security", "redis", "transactions", "nodes", "backups", "watches", "etcd-events", "etcd-stores"];
+const SHORT_FLUSH_INTERVAL: [&str; 10] = [
+    "shards",
+    "security",
+    "redis",
+    "transactions",
+    "payments",
+    "nodes",
+    "backups",
+    "watches",
+    "etcd-events",
+    "etcd-stores",
+];
 /// The longest round of `--quick`.
 const QUICK_SECONDS: f64 = 2.0;
 
@@ -64,12 +75,11 @@ const fn row(
 /// In the order in which they run and are repeated: the README's figures come first. Rounds of 31 s span a node's
 /// default `flush_interval`. The writes of `on-disk` and `dev` fill a memtable within a shorter round.
 #[rustfmt::skip]
-pub(crate) const BENCHMARKS: [Benchmark; 30] = [
+pub(crate) const BENCHMARKS: [Benchmark; 31] = [
     row("etcd", Standard, 1150, Some((3, 31.0)), "puts, gets, a mix and batches on kv and on etcd"),
     row("shards", Standard, 380, Some((3, 10.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
     row("security", Standard, 390, Some((3, 10.0)), "insecure, secure and encrypted clusters"),
     row("redis", Standard, 950, Some((3, 8.0)), "the Redis port, gRPC, Valkey and Kvrocks, all with synced writes"),
-    row("failover", Standard, 110, None, "the leader is killed under load, 20 times"),
     row("transactions", Standard, 365, Some((3, 8.0)), "cross-shard and contended transactions, and snapshots"),
     row("nodes", Standard, 285, Some((3, 10.0)), "puts, gets and a mix on 3, 6 and 9 nodes"),
     row("light", Standard, 55, Some((3, 4.0)), "1,000 gets per second on one shard and on 300 shards"),
@@ -83,6 +93,8 @@ pub(crate) const BENCHMARKS: [Benchmark; 30] = [
     row("connections", Standard, 365, UNTIMED, "idle Redis and gRPC connections, up to the file limit"),
     row("reconnects", Standard, 100, UNTIMED, "10,000 clients connect to the new leader at once after a failover"),
     row("on-disk", Standard, 280, Some((3, 10.0)), "ten times more data than memory, and replacing a node"),
+    row("failover", Standalone, 270, None, "the pause of writes when a leader is killed or frozen, beside etcd"),
+    row("payments", Standalone, 120, Some((3, 5.0)), "bounded add on one shard, beside blind puts and PostgreSQL"),
     row("capacity", Standalone, 630, UNTIMED, "the predictions of kvctl capacity, compared with real loads"),
     row("overload", Standalone, 180, None, "1, 2 and 10 times the capacity for puts, and the recovery"),
     row("large-data", Standalone, 2700, UNTIMED, "loading, reading, backing up, repairing and deleting a GiB of data"),
@@ -150,10 +162,12 @@ impl Benchmark {
                 redis::measure(lines, rounds, &peers).await?
             }
             "failover" => {
-                let kills = Size { full: arguments.kills, smoke: 2 }.get();
+                let kills = Size { full: arguments.kills, smoke: 1 }.get();
                 run.round_count = kills as u64;
-                failover::measure(lines, kills).await?
+                let rounds = Rounds { count: run.round_count, ..rounds };
+                failover::measure(lines, rounds, start_etcd(arguments).await?).await?
             }
+            "payments" => rounds.repeat(async || payments::measure(lines, rounds).await).await?,
             "transactions" => rounds.repeat(async || transactions::measure(lines, rounds).await).await?,
             "nodes" => scaling::NODES.measure(lines, rounds).await?,
             "light" => scaling::LIGHT.measure(lines, rounds).await?,

@@ -73,7 +73,7 @@ pub(crate) struct Arguments {
     /// Add a line to every node's configuration file, such as 'data_cache = "64MiB"'
     #[arg(long = "set")]
     pub(crate) lines: Vec<String>,
-    /// Number of leader kills in the failover benchmark
+    /// Number of faults of each kind in the failover benchmark
     #[arg(long, default_value_t = failover::KILLS)]
     pub(crate) kills: usize,
     /// Number of streams in the watches benchmark, with 100 watches each
@@ -200,7 +200,7 @@ impl Arguments {
     /// Describes the options that affect the published figures of a benchmark.
     pub(crate) fn options_of(&self, benchmark: &str) -> String {
         let own = match benchmark {
-            "etcd" | "watches" => self.etcd.clone(),
+            "etcd" | "watches" | "failover" => self.etcd.clone(),
             "redis" => format!("{} {}", self.redis, self.kvrocks),
             "on-disk" => self.budget_mib.to_string(),
             large::NAME => self.gib.to_string(),

@@ -41,6 +41,8 @@ pub(crate) enum Spread {
 #[derive(Debug)]
 pub(crate) struct Etcd {
     children: Vec<Child>,
+    /// Each member's command, which also restarts it.
+    commands: Vec<Command>,
     addresses: Vec<String>,
     directory: TempDir,
 }
@@ -53,13 +55,32 @@ impl Etcd {
         let peers: Vec<String> =
             ports.iter().enumerate().map(|(number, (_, peer))| format!("n{number}=http://127.0.0.1:{peer}")).collect();
         let mut children = Vec::new();
+        let mut commands = Vec::new();
         for (number, (client, peer)) in ports.iter().enumerate() {
-            children.push(spawn(binary, directory.path(), number, *client, *peer, &peers.join(","))?);
+            let mut command = command(binary, directory.path(), number, *client, *peer, &peers.join(","))?;
+            children.push(command.spawn().with_context(|| format!("starting {}", binary.display()))?);
+            commands.push(command);
         }
         let addresses = ports.iter().map(|(client, _)| format!("127.0.0.1:{client}")).collect();
-        let etcd = Self { children, addresses, directory };
-        wait::until("etcd to have a leader", READY_TIMEOUT, || async { etcd.leader().await.map(|_| ()) }).await?;
+        let etcd = Self { children, commands, addresses, directory };
+        etcd.await_leader().await?;
         Ok(etcd)
+    }
+
+    /// Waits until all members agree on a leader, and returns its index.
+    pub(crate) async fn await_leader(&self) -> Result<usize> {
+        let leader = wait::until("etcd to have a leader", READY_TIMEOUT, || self.leader()).await?;
+        self.addresses.iter().position(|address| *address == leader).context("the leader is a member")
+    }
+
+    /// Kills the member with this index, starts it on its data, and waits until it knows the leader.
+    pub(crate) async fn restart(&mut self, member: usize) -> Result<()> {
+        let (child, command) =
+            self.children.iter_mut().zip(&mut self.commands).nth(member).context("no such member")?;
+        child.kill().await?;
+        *child = command.spawn().context("restarting etcd")?;
+        self.await_leader().await?;
+        Ok(())
     }
 
     /// The product and the version that the members report, such as "etcd 3.7.5".
@@ -126,7 +147,7 @@ impl Etcd {
     }
 }
 
-fn spawn(binary: &Path, directory: &Path, number: usize, client: u16, peer: u16, peers: &str) -> Result<Child> {
+fn command(binary: &Path, directory: &Path, number: usize, client: u16, peer: u16, peers: &str) -> Result<Command> {
     let log = File::create(directory.join(format!("n{number}.log")))?;
     let data: PathBuf = directory.join(format!("n{number}"));
     let mut command = Command::new(binary);
@@ -134,6 +155,9 @@ fn spawn(binary: &Path, directory: &Path, number: usize, client: u16, peer: u16,
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
         command.env_remove(name);
     }
+    // Go's default Multipath TCP listeners take no socket filter, which the failover benchmark needs. All connections
+    // use plain TCP either way.
+    command.env("GODEBUG", "multipathtcp=0");
     command.arg(format!("--name=n{number}")).arg("--data-dir").arg(data);
     for (flag, port) in [("listen-client", client), ("advertise-client", client), ("listen-peer", peer)] {
         command.arg(format!("--{flag}-urls=http://127.0.0.1:{port}"));
@@ -142,5 +166,5 @@ fn spawn(binary: &Path, directory: &Path, number: usize, client: u16, peer: u16,
     command.arg(format!("--initial-cluster={peers}")).arg("--initial-cluster-state=new");
     command.args(["--logger=zap", "--log-level=error"]).arg(format!("--quota-backend-bytes={QUOTA_BYTES}"));
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).kill_on_drop(true);
-    command.spawn().with_context(|| format!("starting {}", binary.display()))
+    Ok(command)
 }

@@ -30,6 +30,7 @@ pub struct Postgres {
     programs: PathBuf,
     directory: TempDir,
     port: u16,
+    fsync: bool,
     server: Option<Child>,
 }
 
@@ -43,11 +44,7 @@ impl Postgres {
             kv_tier::skip("PostgreSQL: run scripts/install --postgresql, or put initdb and postgres on the PATH")?;
             return Ok(None);
         };
-        let directory = tempfile::Builder::new().prefix("kv-test-postgres-").tempdir()?;
-        if geteuid().is_root() {
-            chown(directory.path(), Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID))?;
-        }
-        let mut postgres = Self { programs, directory, port: free_port()?, server: None };
+        let mut postgres = Self::without_data(programs)?;
         let (data, password) = (postgres.path("data"), postgres.path("password"));
         fs::write(&password, PASSWORD)?;
         let mut create = postgres.command("initdb");
@@ -64,6 +61,37 @@ impl Postgres {
         ensure!(code == Some(0), "initdb: {stderr}");
         postgres.start_again().await?;
         Ok(Some(postgres))
+    }
+
+    fn without_data(programs: PathBuf) -> Result<Self> {
+        let directory = tempfile::Builder::new().prefix("kv-test-postgres-").tempdir()?;
+        if geteuid().is_root() {
+            chown(directory.path(), Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID))?;
+        }
+        Ok(Self { programs, directory, port: free_port()?, fsync: false, server: None })
+    }
+
+    /// Restarts this server, and returns its new standby. Both then sync each commit before it is acknowledged.
+    pub async fn add_synchronous_standby(&mut self) -> Result<Self> {
+        self.crash().await?;
+        self.fsync = true;
+        self.start_again().await?;
+        let mut standby = Self::without_data(self.programs.clone())?;
+        standby.fsync = true;
+        let mut copy = standby.command("pg_basebackup");
+        copy.args(["--dbname", &self.url(), "--pgdata", &standby.path("data")]);
+        let CommandOutput { code, stderr, .. } =
+            CommandOutput::of(copy.args(["--write-recovery-conf", "--checkpoint=fast"])).await?;
+        ensure!(code == Some(0), "pg_basebackup: {stderr}");
+        standby.start_again().await?;
+        self.configure(&[("synchronous_standby_names", "*")]).await?;
+        wait::until("the standby to be synchronous", START_TIMEOUT, || async {
+            let state = self.value("SELECT sync_state FROM pg_stat_replication").await?;
+            ensure!(state.as_deref() == Some("sync"), "it is {state:?}");
+            Ok(())
+        })
+        .await?;
+        Ok(standby)
     }
 
     /// A path in the server's directory, which has `data`, `log` and the Unix socket.
@@ -119,7 +147,8 @@ impl Postgres {
         let log = fs::File::options().create(true).append(true).open(self.path("log"))?;
         let mut command = self.command("postgres");
         command.args(["-D", &self.path("data"), "-k", &self.path(""), "-p", &self.port.to_string()]);
-        command.args(["-c", "listen_addresses=127.0.0.1", "-c", "fsync=off"]).stdout(log.try_clone()?).stderr(log);
+        command.args(["-c", "listen_addresses=127.0.0.1", "-c", &format!("fsync={}", self.fsync)]);
+        command.stdout(log.try_clone()?).stderr(log);
         self.server = Some(command.spawn()?);
         let started = wait::until("PostgreSQL to answer", START_TIMEOUT, || self.rows("SELECT 1")).await;
         started.with_context(|| fs::read_to_string(self.path("log")).unwrap_or_default())?;
@@ -198,5 +227,7 @@ fn programs() -> Option<PathBuf> {
     let mut known: Vec<PathBuf> = debian.map(|version| version.path().join("bin")).collect();
     known.sort();
     known.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()));
-    known.into_iter().rev().find(|directory| directory.join("initdb").is_file() && directory.join("postgres").is_file())
+    // A directory on the PATH may have links to only some of the programs.
+    let servers = known.into_iter().rev().filter_map(|directory| fs::canonicalize(directory.join("postgres")).ok());
+    servers.filter_map(|server| Some(server.parent()?.to_owned())).find(|directory| directory.join("initdb").is_file())
 }

@@ -1,146 +1,196 @@
-//! Benchmarks failover: how long a shard's writes stall after its leader is killed.
+//! Benchmarks failover: how long writes pause when their leader is killed or frozen, in kv and in etcd.
+//!
+//! Invariants: kv's victim leads every shard, including the catalog. The nodes take turns as the victim.
 //!
 //! Not here: durability of acknowledged writes (`tests/tests/cluster/node_crashes.rs`).
 
+mod writers;
+mod fault;
+
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use kv_client::{Client, Keyspace};
+use futures::future::try_join_all;
+use kv_client::Keyspace;
+use kv_proto::etcd::DEFAULT_KEYSPACE as ETCD_KEYSPACE;
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, SetBalanceRequest};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
-use tokio::sync::Mutex;
-use tokio::task::JoinSet;
+use tokio::time::sleep;
 
+use self::fault::Fault;
+use self::writers::{ETCD_HEDGE_INTERVAL, KEYSPACE, PAUSE, WARM_UP, WRITE_INTERVAL, Writer};
+use crate::etcd::Etcd;
+use crate::measurements::footprint::leaders;
+use crate::measurements::redis::connection::Connection;
 use crate::results::{KV, Results};
+use crate::rounds::Rounds;
+use crate::smoke::Size;
 
-/// The default number of kills. Each kills the node that leads the most shards.
-pub(crate) const KILLS: usize = 20;
-/// Writers per shard: enough to time a gap precisely and to keep the nodes under load.
-const WRITERS: u32 = 4;
-/// The duration of the load before a kill.
-const STEADY: Duration = Duration::from_secs(2);
-/// How long the load continues after all shards recover, so that a repeated election is included.
-const AFTERWARDS: Duration = Duration::from_secs(1);
-/// A longer outage indicates a bug, and fails the benchmark.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The default number of faults of each kind.
+pub(crate) const KILLS: usize = 7;
+const NODES: usize = 3;
+const MANY_SHARDS: Size<u32> = Size { full: 300, smoke: 10 };
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A shard's last acknowledged write, and the longest gap between two of them.
-struct Pulse {
-    last: Instant,
-    longest: Duration,
+/// A kind of failure of the leader of a few shards.
+struct Scenario {
+    name: &'static str,
+    fault: Fault,
+    /// `None` is the default of a new keyspace. Only the default is compared with etcd.
+    fast_failover: Option<bool>,
 }
 
-/// The progress of each shard.
-type Pulses = BTreeMap<u64, Mutex<Pulse>>;
+const SCENARIOS: [Scenario; 4] = [
+    Scenario { name: "killed", fault: Fault::Kill, fast_failover: None },
+    Scenario { name: "killed with a lease", fault: Fault::Kill, fast_failover: Some(false) },
+    Scenario { name: "container killed", fault: Fault::KillContainer, fast_failover: None },
+    Scenario { name: "frozen", fault: Fault::Freeze, fast_failover: None },
+];
 
-/// Kills and restarts nodes under load. Records one pause for each shard that lost its leader.
-pub(crate) async fn measure(lines: &[String], kills: usize) -> Result<Results> {
-    let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(3) };
-    let mut cluster = Cluster::start(settings).await?;
-    let client = cluster.client().await?;
-    let load = Load::start(&client).await?;
+/// Runs each scenario on a new kv cluster, with one fault in each round.
+pub(crate) async fn measure(lines: &[String], rounds: Rounds, mut etcd: Option<Etcd>) -> Result<Results> {
+    let settings = Settings { lines: lines.to_vec(), ..Settings::default().nodes(NODES).shards(1) };
     let mut results = Results::default();
-    for number in 1..=kills {
-        for (shard, pause_ms) in kill(&mut cluster, &load.pulses).await? {
-            eprintln!("  kill {number:>2}  shard {shard:<3} {pause_ms:>6.0} ms");
-            results.of("leader killed", KV).add("pause of writes", "ms", pause_ms);
+    results
+        .set_parameter("interval_ms", WRITE_INTERVAL.as_secs_f64() * 1e3)
+        .set_parameter("etcd_hedge_ms", ETCD_HEDGE_INTERVAL.as_secs_f64() * 1e3);
+    for scenario in SCENARIOS {
+        results.merge(scenario.on_kv(settings.clone(), rounds).await?);
+        if let (Some(etcd), None) = (&mut etcd, scenario.fast_failover) {
+            results.set_name("etcd", &etcd.version().await?);
+            results.merge(rounds.repeat(async || scenario.on_etcd(etcd).await).await?);
         }
     }
-    load.stop().await;
-    client.close().await;
+    drop(etcd);
+    results.merge(many_shards(settings, rounds).await?);
+    Ok(results)
+}
+
+impl Scenario {
+    async fn on_kv(&self, settings: Settings, rounds: Rounds) -> Result<Results> {
+        let plain = |name| CreateKeyspaceRequest { fast_failover: self.fast_failover, ..keyspace_request(name, 1) };
+        let store = CreateKeyspaceRequest { etcd: true, kind: KeyspaceKind::Range.into(), ..plain(ETCD_KEYSPACE) };
+        let keyspaces = vec![plain(KEYSPACE), plain("redis0"), store];
+        let mut cluster = start(settings.etcd_port(ETCD_KEYSPACE), keyspaces).await?;
+        let redis_addresses = cluster.enable_redis_ports().await?;
+        let mut victim = NODES;
+        let round = async || {
+            victim = next_node(victim);
+            let survivor = next_node(victim);
+            lead_all(&cluster, victim).await?;
+            let client = cluster.client().await?;
+            let redis_address = redis_addresses.get(survivor - 1).context("every node has a Redis port")?;
+            let mut writers = [
+                (KV, Writer::Rust(client.keyspace(KEYSPACE))),
+                ("kv redis", Writer::Redis(Connection::open(redis_address).await?)),
+                ("kv rest", Writer::Rest { address: cluster.node(survivor).http_address() }),
+                ("kv etcd", Writer::etcd(&cluster.etcd_address(survivor, ETCD_KEYSPACE)).await?),
+            ];
+            let pid = cluster.node(victim).pid().context("the leader is not running")?;
+            let results = writers::measure(self.name, &mut writers, self.fault, pid).await?;
+            restart(&mut cluster, victim).await?;
+            client.close().await;
+            Ok(results)
+        };
+        let results = rounds.repeat(round).await?;
+        cluster.discard().await?;
+        Ok(results)
+    }
+
+    async fn on_etcd(&self, etcd: &mut Etcd) -> Result<Results> {
+        let leader = etcd.await_leader().await?;
+        let survivor = etcd.addresses().iter().cycle().nth(leader + 1).context("there are members")?;
+        let mut writers = [("etcd", Writer::etcd(survivor).await?)];
+        let pid = *etcd.pids().get(leader).context("the leader is not running")?;
+        let results = writers::measure(self.name, &mut writers, self.fault, pid).await?;
+        etcd.restart(leader).await?;
+        Ok(results)
+    }
+}
+
+/// Times from the kill until every shard has acknowledged a write. Paced writers on all shards would saturate the CPUs.
+async fn many_shards(settings: Settings, rounds: Rounds) -> Result<Results> {
+    let shards = MANY_SHARDS.get();
+    let mut cluster = start(settings, vec![keyspace_request(KEYSPACE, shards)]).await?;
+    let mut victim = NODES;
+    let round = async || {
+        victim = next_node(victim);
+        lead_all(&cluster, victim).await?;
+        let client = cluster.client().await?;
+        let keyspace = &client.keyspace(KEYSPACE);
+        let keys = key_of_each_shard(keyspace).await?;
+        ensure!(keys.len() == shards as usize, "found keys of {} shards instead of {shards}", keys.len());
+        let write_all = || try_join_all(keys.iter().map(|key| keyspace.put(key.clone(), "value").into_future()));
+        sleep(WARM_UP).await;
+        write_all().await?;
+        ensure_leads_all(&cluster, victim).await?;
+        let killed = Instant::now();
+        cluster.node_mut(victim).kill().await?;
+        write_all().await?;
+        let mut results = Results::default();
+        results.of("many shards", KV).add(PAUSE, "ms", killed.elapsed().as_secs_f64() * 1e3);
+        cluster.restart(victim).await?;
+        client.close().await;
+        Ok(results)
+    };
+    let mut results = rounds.repeat(round).await?;
+    results.set_name("many shards", &format!("`kill -9`, the last of {shards} shards"));
     cluster.discard().await?;
     Ok(results)
 }
 
-/// Writers that keep running through failures.
-struct Load {
-    pulses: Arc<Pulses>,
-    stop: Arc<AtomicBool>,
-    writers: JoinSet<()>,
+async fn key_of_each_shard(keyspace: &Keyspace) -> Result<Vec<String>> {
+    let routes = keyspace.routes().await?;
+    let mut keys = BTreeMap::new();
+    for key in (0..routes.shards().len() * 100).map(|number| format!("key/{number}")) {
+        keys.insert(routes.shard_of(key.as_bytes()).context("a hole in the routes")?.shard().0, key);
+    }
+    Ok(keys.into_values().collect())
 }
 
-impl Load {
-    async fn start(client: &Client) -> Result<Self> {
-        let keyspace = client.keyspace("default");
-        let routes = keyspace.routes().await?;
-        let pulse = || Mutex::new(Pulse { last: Instant::now(), longest: Duration::ZERO });
-        let pulses: Arc<Pulses> = Arc::new(routes.shards().iter().map(|route| (route.shard().0, pulse())).collect());
-        let stop = Arc::new(AtomicBool::new(false));
-        let mut writers = JoinSet::new();
-        for shard in pulses.keys().copied() {
-            let of_shard = |key: &String| routes.shard_of(key.as_bytes()).is_some_and(|route| route.shard().0 == shard);
-            for number in 0..WRITERS {
-                let key = (0..100_000).map(|salt| format!("pulse/{number}/{salt}")).find(of_shard);
-                let key = key.with_context(|| format!("no key of shard {shard} found"))?;
-                writers.spawn(write(keyspace.clone(), key, shard, pulses.clone(), stop.clone()));
-            }
-        }
-        Ok(Self { pulses, stop, writers })
-    }
-
-    async fn stop(mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        while self.writers.join_next().await.is_some() {}
-    }
+fn keyspace_request(name: &str, shards: u32) -> CreateKeyspaceRequest {
+    CreateKeyspaceRequest { name: name.to_owned(), shards, ..Default::default() }
 }
 
-async fn write(keyspace: Keyspace, key: String, shard: u64, pulses: Arc<Pulses>, stop: Arc<AtomicBool>) {
-    while !stop.load(Ordering::Relaxed) {
-        // Retry failures: only acknowledgements count.
-        if keyspace.put(key.clone(), "value").await.is_err() {
-            continue;
-        }
-        if let Some(pulse) = pulses.get(&shard) {
-            let mut pulse = pulse.lock().await;
-            let now = Instant::now();
-            pulse.longest = pulse.longest.max(now - pulse.last);
-            pulse.last = now;
-        }
-    }
+fn next_node(number: usize) -> usize {
+    number % NODES + 1
 }
 
-/// Kills the node that leads most shards, and starts it again. Returns the pause of each of its shards in ms.
-async fn kill(cluster: &mut Cluster, pulses: &Pulses) -> Result<BTreeMap<u64, f64>> {
-    tokio::time::sleep(STEADY).await;
-    let (node, shards) = busiest(cluster).await?;
-    for pulse in pulses.values() {
-        pulse.lock().await.longest = Duration::ZERO;
+/// Starts a cluster whose balancer leaves the leaders alone.
+async fn start(settings: Settings, keyspaces: Vec<CreateKeyspaceRequest>) -> Result<Cluster> {
+    let cluster = Cluster::start(settings).await?;
+    let mut admin = cluster.admin().await?;
+    for request in keyspaces {
+        admin.create_keyspace(request).await?;
     }
-    cluster.node_mut(usize::try_from(node)?).kill().await?;
-    let killed = Instant::now();
-    wait::until("all shards to recover", RECOVERY_TIMEOUT, || async {
-        for shard in &shards {
-            let pulse = pulses.get(shard).context("a shard without writers")?.lock().await;
-            // A response in flight when the node died may still arrive.
-            let goes_on = pulse.last > killed && pulse.longest > Duration::from_millis(50);
-            ensure!(goes_on, "shard {shard} has been stalled for {:?}", pulse.last.elapsed());
-        }
-        Ok(())
+    cluster.voters(NODES).await?;
+    admin.service().set_balance(SetBalanceRequest { paused: true }).await?;
+    Ok(cluster)
+}
+
+/// Restarts a node that is frozen, or killed but not yet reaped.
+async fn restart(cluster: &mut Cluster, node: usize) -> Result<()> {
+    cluster.node_mut(node).kill().await?;
+    cluster.restart(node).await
+}
+
+async fn lead_all(cluster: &Cluster, node: usize) -> Result<()> {
+    wait::until("the victim to lead every shard", TRANSFER_TIMEOUT, || async {
+        cluster.admin().await?.lead_all(node as u64).await;
+        ensure_leads_all(cluster, node).await
     })
-    .await?;
-    tokio::time::sleep(AFTERWARDS).await;
-    let mut gaps = BTreeMap::new();
-    for shard in shards {
-        let pulse = pulses.get(&shard).context("a shard without writers")?.lock().await;
-        gaps.insert(shard, pulse.longest.as_secs_f64() * 1e3);
-    }
-    cluster.restart(usize::try_from(node)?).await?;
-    Ok(gaps)
+    .await
 }
 
-/// Returns the node that leads the most shards of the default keyspace, and those shards.
-async fn busiest(cluster: &Cluster) -> Result<(u64, Vec<u64>)> {
-    let listings = cluster.admin().await?.shards("default").await?;
-    let mut led: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-    for listing in &listings {
-        let shard = listing.shard.as_ref().map_or(0, |shard| shard.shard_id);
-        for leader in listing.replicas.iter().filter(|replica| replica.role == "leader") {
-            led.entry(leader.node_id).or_default().push(shard);
-        }
-    }
-    led.into_iter().max_by_key(|(_, shards)| shards.len()).context("no shard has a leader")
+async fn ensure_leads_all(cluster: &Cluster, node: usize) -> Result<()> {
+    let shards = cluster.admin().await?.catalog().await?.shards.len();
+    let leaders = leaders(cluster, "").await?;
+    ensure!(
+        leaders == vec![node as u64; shards],
+        "node {node} should lead {shards} shards: the leaders are {leaders:?}"
+    );
+    Ok(())
 }

@@ -6,7 +6,7 @@
 
 pub(crate) mod servers;
 mod generator;
-mod connection;
+pub(crate) mod connection;
 pub(crate) mod loads;
 
 use anyhow::{Context as _, Result};

@@ -24,14 +24,37 @@ const SHARDS: u32 = 8;
 /// Keys to choose from in each shard.
 const KEYS: usize = 1000;
 const VALUE: &str = "a value of thirty-two characters";
-const ACCOUNTS: u64 = 10;
+pub(super) const ACCOUNTS: i64 = 10;
 /// The delay between snapshots.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The timing of every load, and the nodes that receive it.
-struct Setup {
-    rounds: Rounds,
-    pids: Vec<u32>,
+pub(super) struct Setup {
+    pub(super) rounds: Rounds,
+    pub(super) pids: Vec<u32>,
+}
+
+/// A transfer of one unit between two accounts.
+#[derive(Clone, Copy)]
+pub(super) struct Payment {
+    pub(super) from: i64,
+    pub(super) to: i64,
+}
+
+impl Payment {
+    pub(super) fn random() -> Self {
+        let from = rand::rng().random_range(0..ACCOUNTS);
+        Self { from, to: (from + rand::rng().random_range(1..ACCOUNTS)) % ACCOUNTS }
+    }
+
+    /// Each account, and the change of its balance.
+    pub(super) fn deltas(self) -> [(i64, i64); 2] {
+        [(self.from, -1), (self.to, 1)]
+    }
+}
+
+pub(super) fn account_key(account: i64) -> String {
+    format!("account/{account}")
 }
 
 /// Runs every load once, on a new cluster.
@@ -70,12 +93,13 @@ pub(crate) async fn measure(lines: &[String], rounds: Rounds) -> Result<Results>
         let client = client.clone();
         let write = move || {
             let client = client.clone();
-            async move { client.batch().put("hot/0", VALUE).put("hot/3", VALUE).await.map(|_| 1) }
+            async move { Ok(client.batch().put("hot/0", VALUE).put("hot/3", VALUE).await.map(|_| 1)?) }
         };
         results.merge(run(setup, "the same two keys in two shards", clients, write).await?);
     }
     let bank = client.clone();
-    results.merge(run(setup, "payment between two of ten accounts", 64, move || pay(bank.clone())).await?);
+    let pay_one = move || pay(bank.clone(), Payment::random());
+    results.merge(run(setup, "payment between two of ten accounts", 64, pay_one).await?);
     results.merge(snapshots(setup, &client, &keys).await?);
     client.close().await;
     cluster.discard().await?;
@@ -111,17 +135,15 @@ fn choose(keys: &Keys, shards: usize, each: usize) -> Vec<String> {
     chosen
 }
 
-/// Transfers one unit between two random accounts. Returns the number of attempts.
-async fn pay(bank: Client) -> Result<u64, Error> {
+/// Makes a payment in a transaction. Returns the number of attempts.
+pub(super) async fn pay(bank: Client, payment: Payment) -> Result<u64> {
     let runs = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&runs);
-    let from = rand::rng().random_range(0..ACCOUNTS);
-    let to = (from + rand::rng().random_range(1..ACCOUNTS)) % ACCOUNTS;
-    let payment = bank.transaction(move |t: Transaction| {
+    let transaction = bank.transaction(move |t: Transaction| {
         counted.fetch_add(1, Ordering::Relaxed);
         async move {
-            for (account, change) in [(from, -1), (to, 1)] {
-                let key = format!("account/{account}");
+            for (account, change) in payment.deltas() {
+                let key = account_key(account);
                 let found = t.get(&key).await?;
                 let amount = found.and_then(|entry| std::str::from_utf8(&entry.value).ok()?.parse::<i64>().ok());
                 t.put(key, (amount.unwrap_or(0) + change).to_string());
@@ -129,7 +151,7 @@ async fn pay(bank: Client) -> Result<u64, Error> {
             Ok::<_, Error>(())
         }
     });
-    payment.timeout(Duration::from_secs(30)).await?;
+    transaction.timeout(Duration::from_secs(30)).await?;
     Ok(runs.load(Ordering::Relaxed))
 }
 
@@ -153,7 +175,7 @@ async fn snapshots(setup: &Setup, client: &Client, keys: &Keys) -> Result<Result
     let taker = client.clone();
     let take = move || {
         let taker = taker.clone();
-        async move { taker.snapshot().keep(Duration::from_secs(1)).await.map(|_| 1) }
+        async move { Ok(taker.snapshot().keep(Duration::from_secs(1)).await.map(|_| 1)?) }
     };
     let (writers, snapshots) = tokio::join!(
         run(setup, "put of one key, during snapshots", 256, put()),
@@ -165,14 +187,14 @@ async fn snapshots(setup: &Setup, client: &Client, keys: &Keys) -> Result<Result
 }
 
 /// Runs `one` in a closed loop on each client. `one` returns its number of attempts.
-async fn run<F>(
+pub(super) async fn run<F>(
     setup: &Setup,
     what: &str,
     clients: usize,
     one: impl Fn() -> F + Clone + Send + 'static,
 ) -> Result<Results>
 where
-    F: Future<Output = Result<u64, Error>> + Send,
+    F: Future<Output = Result<u64>> + Send,
 {
     run_every(setup, Duration::ZERO, what, clients, one).await
 }
@@ -186,7 +208,7 @@ async fn run_every<F>(
     one: impl Fn() -> F + Clone + Send + 'static,
 ) -> Result<Results>
 where
-    F: Future<Output = Result<u64, Error>> + Send,
+    F: Future<Output = Result<u64>> + Send,
 {
     eprintln!("  {what}, {clients} clients");
     let Rounds { warm_up, duration, .. } = setup.rounds;
@@ -208,7 +230,7 @@ where
                     tokio::time::sleep(pause).await;
                 }
             }
-            Ok::<_, Error>((took, runs))
+            anyhow::Ok((took, runs))
         });
     }
     // The only load with pauses takes snapshots.

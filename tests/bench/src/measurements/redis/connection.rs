@@ -37,21 +37,21 @@ pub(super) type Verdict = Result<(), String>;
 
 /// A client.
 #[derive(Debug)]
-pub(super) struct Connection {
+pub(crate) struct Connection {
     stream: TcpStream,
     unsent: BytesMut,
     unread: BytesMut,
 }
 
 impl Connection {
-    pub(super) async fn open(address: &str) -> Result<Self> {
+    pub(crate) async fn open(address: &str) -> Result<Self> {
         let stream = TcpStream::connect(address).await.with_context(|| format!("connecting to {address}"))?;
         stream.set_nodelay(true)?;
         Ok(Self { stream, unsent: BytesMut::new(), unread: BytesMut::new() })
     }
 
     /// Sends one command and returns its reply. Fails on an error reply.
-    pub(super) async fn ask(&mut self, words: &[&str]) -> Result<Reply> {
+    pub(crate) async fn ask(&mut self, words: &[&str]) -> Result<Reply> {
         encode_command(words, &mut self.unsent);
         let asked = async {
             self.send().await?;
