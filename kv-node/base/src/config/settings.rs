@@ -208,7 +208,7 @@ settings! {
 
     ["Elections and clocks"]
     heartbeat_interval: Duration = Duration::from_millis(100), duration "DURATION", OnRestart,
-        "Interval between Raft heartbeats";
+        "Interval between heartbeats of nodes; an idle shard sends a Raft heartbeat every second interval";
     election_timeout_min: Duration = Duration::from_millis(350), duration "DURATION", OnRestart,
         "Lower bound of the randomized Raft election timeout";
     election_timeout_max: Duration = Duration::from_millis(450), duration "DURATION", OnRestart,

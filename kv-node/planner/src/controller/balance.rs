@@ -95,8 +95,7 @@ impl<'a> ClusterState<'a> {
     /// Plans the next balancing steps.
     pub(super) fn balance(&self) -> Balance {
         let home = self.restore_preferred_leaders();
-        // A held-off node looks idle without its leaders, and would attract other load.
-        if !home.steps.is_empty() || !self.all_hosts_reachable() || !self.observed.held_off.is_empty() {
+        if !home.steps.is_empty() || !self.all_hosts_reachable() {
             return home;
         }
         // Below this level, a controller of an older build could undo load-based moves to even out the counts.
@@ -131,14 +130,14 @@ impl<'a> ClusterState<'a> {
 
     fn away(&self, shard: &'a Shard) -> Option<(&'a Shard, &'a Group, &'a Replica)> {
         let group = self.observed.groups.get(&shard.shard_id)?;
-        let preferred = preferred(shard).filter(|replica| !self.is_held_off(replica))?;
+        let preferred = preferred(shard).filter(|replica| !self.is_held_off(replica.node_id))?;
         let is_due = group.leader != preferred.replica_id && self.can_lead(shard, group, preferred);
         is_due.then_some((shard, group, preferred))
     }
 
     /// Moves one replica of a shard that has two in one zone, if a node in another zone can host it.
     fn spread_over_zones(&self, loads: &PlacementCounts) -> Option<Vec<PlannedMove<'a>>> {
-        let targets = loads.clone().only(|node| self.accepts_replicas(node));
+        let targets = loads.clone().only(|node| self.accepts_replicas(node) && !self.is_held_off(node));
         let shift = |shard: &'a Shard| {
             // Learners stay: an operator placed them.
             let voters = voter_nodes(shard);
@@ -387,15 +386,21 @@ impl<'a> ClusterState<'a> {
         replica_on(shard, from).is_some()
             && replica_on(shard, to).is_none()
             && self.accepts_replicas(to)
+            && !self.is_held_off(to)
             && self.without_room_for(shard).all(|node| node != to)
             && !self.zones.would_crowd(shard, from, to)
     }
 
-    /// Nodes of the voters that could lead a shard now.
+    /// Nodes of the voters that could lead a shard now, except nodes that keep restarting.
     fn successors(&self, shard: &'a Shard) -> impl Iterator<Item = u64> {
         let group = self.observed.groups.get(&shard.shard_id);
         let can_lead = move |replica: &&Replica| group.is_some_and(|group| self.can_lead(shard, group, replica));
-        shard.replicas.iter().filter(can_lead).map(|replica| replica.node_id)
+        shard
+            .replicas
+            .iter()
+            .filter(can_lead)
+            .map(|replica| replica.node_id)
+            .filter(move |node| !self.is_held_off(*node))
     }
 
     /// Returns the load that a move shifts from one node to the other.

@@ -70,9 +70,9 @@ impl<'a> ClusterState<'a> {
             && group.caught_up(replica.replica_id)
     }
 
-    /// Whether a replica's node keeps restarting, and should therefore get no leaders yet.
-    pub(super) fn is_held_off(&self, replica: &Replica) -> bool {
-        self.observed.held_off.contains_key(&replica.node_id)
+    /// Whether a node keeps restarting, so that the balancer moves nothing to it yet.
+    pub(super) fn is_held_off(&self, node: u64) -> bool {
+        self.observed.held_off.contains_key(&node)
     }
 
     /// Whether an unreachable node is worth waiting for, because it may just be restarting.

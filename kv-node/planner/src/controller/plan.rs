@@ -230,8 +230,8 @@ impl ClusterState<'_> {
     fn hand_over(&self, shard: &Shard) -> Option<Step> {
         let group = self.observed.groups.get(&shard.shard_id)?;
         let successors = shard.replicas.iter().filter(|replica| self.can_lead(shard, group, replica));
-        let successor =
-            successors.max_by_key(|replica| (!self.is_held_off(replica), group.matched.get(&replica.replica_id)))?;
+        let successor = successors
+            .max_by_key(|replica| (!self.is_held_off(replica.node_id), group.matched.get(&replica.replica_id)))?;
         let kind = GroupStepKind::TransferLeader { replica: successor.replica_id };
         Some(self.group_step(shard, group.leader_node, kind))
     }
