@@ -134,14 +134,14 @@ fn prepare<'a, V: View>(
         let refused = Edit::Settle { tag, outcome: Some(Outcome::Refused) };
         return Ok(Decision { reply: refusal, edits: vec![refused] });
     }
+    if known.is_some() {
+        // The client may have seen the abort, so the transaction must not prepare now.
+        return Ok(unchanged(Reply::Aborted));
+    }
     if command.has_adds()
         && let Some(decision) = counter::check_adds(view, commit, command)?
     {
         return Ok(decision);
-    }
-    if known.is_some() {
-        // The client may have seen the abort, so the transaction must not prepare now.
-        return Ok(unchanged(Reply::Aborted));
     }
     if commit > latest {
         return Ok(unchanged(Reply::ClockAhead { commit }));
