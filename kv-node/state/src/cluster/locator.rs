@@ -204,7 +204,9 @@ impl LeaderLocator {
     pub async fn hold(&self, search: &mut LeaderSearch, header: &RequestHeader, shard: &ShardInfo, bytes: u64) -> bool {
         let now = Instant::now();
         let hold_left = self.hold_timeout.saturating_sub(now - *search.held_since.get_or_insert(now));
-        let left = hold_left.min(search.deadline.saturating_duration_since(now + DEADLINE_MARGIN));
+        // The refusal must reach a forwarding node before that node times out.
+        let margin = DEADLINE_MARGIN + self.host.context().transport().farthest();
+        let left = hold_left.min(search.deadline.saturating_duration_since(now + margin));
         if left.is_zero() {
             return false;
         }
