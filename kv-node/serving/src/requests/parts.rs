@@ -159,7 +159,7 @@ pub enum Verdict {
         /// The current entry of that condition's key.
         current: Option<KeyValue>,
     },
-    /// All conditions hold, but an add is impossible.
+    /// An add is impossible, and every participant found its conditions true when it voted.
     AddRefused(RefusedAdd),
     /// A participant has aborted the transaction.
     Aborted,
@@ -242,8 +242,8 @@ pub fn combine_votes(answers: Vec<Result<ParticipateResponse, ServiceError>>) ->
         deleted: if commit.otherwise { deleted_otherwise } else { deleted },
     };
     // A bound is reported only once all conditions are known to hold. Otherwise the duplicate of a completed transfer
-    // could be reported as an overdraft. A participant that answers a prepare with "aborted" has checked its conditions.
-    if let (Some(add), None, None, None, false) = (refused_add, committed, &refused, &open, forgotten) {
+    // could be reported as an overdraft.
+    if let (Some(add), None, None, None, false) = (refused_add, committed, &refused, &open, aborted || forgotten) {
         return Verdict::AddRefused(add);
     }
     match (committed, refused, open) {
@@ -305,10 +305,11 @@ mod tests {
         let vote = |state: TransactionState| ParticipateResponse { state: state.into(), ..Default::default() };
         let bound = |position| ParticipateResponse { refused_add: Some(Box::new(add(position))), ..vote(Refused) };
         let beside = |other| combine_votes(vec![Ok(bound(1)), other]);
-        for (other, first) in [(vote(Prepared), 1), (vote(Aborted), 1), (bound(2), 1), (bound(0), 0)] {
+        for (other, first) in [(vote(Prepared), 1), (bound(2), 1), (bound(0), 0)] {
             assert_eq!(beside(Ok(other)), Verdict::AddRefused(add(first)));
         }
         assert_eq!(beside(Ok(vote(Refused))), Verdict::Refused { condition: 0, current: None });
+        assert_eq!(beside(Ok(vote(Aborted))), Verdict::Aborted);
         assert_eq!(beside(Ok(vote(Forgotten))), Verdict::Forgotten);
         assert_eq!(beside(Err(no_shard())), Verdict::Undecided { error: no_shard(), prepared: false });
     }

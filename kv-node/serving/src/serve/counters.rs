@@ -7,8 +7,9 @@
 //! Not here: building the commands (`requests::counters`); waiting for transactions (`txn::wait`).
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::poll_fn;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,6 +46,8 @@ const ROUND_WRITES_MIN: usize = 16;
 const STARVING_AFTER: u32 = 2;
 
 struct QueuedWrite {
+    /// Its number in the order of arrival.
+    arrival: u64,
     request: Request,
     keys: Keys,
     target: LocalTarget,
@@ -72,30 +75,55 @@ impl QueuedWrite {
 
 /// The writes that wait for a round. Admission control bounds their number.
 #[derive(Default)]
-pub(super) struct CounterQueues(Mutex<HashMap<ShardId, VecDeque<QueuedWrite>>>);
+pub(super) struct CounterQueues {
+    arrivals: AtomicU64,
+    by_shard: Mutex<HashMap<ShardId, BTreeMap<u64, QueuedWrite>>>,
+}
+
+/// Removes a write from its queue when its request ends, because only the request is charged for its memory.
+struct QueueGuard<'q> {
+    queues: &'q CounterQueues,
+    shard: ShardId,
+    arrival: u64,
+}
+
+impl QueueGuard<'_> {
+    /// Returns whether the write was still queued, in which case it is never applied.
+    fn withdraw(&self) -> bool {
+        self.queues.by_shard.lock().get_mut(&self.shard).and_then(|queue| queue.remove(&self.arrival)).is_some()
+    }
+}
+
+impl Drop for QueueGuard<'_> {
+    fn drop(&mut self) {
+        self.withdraw();
+    }
+}
 
 impl CounterQueues {
     /// Queues a write. Returns whether the caller must start the shard's task.
     fn push(&self, shard: ShardId, write: QueuedWrite) -> bool {
-        let mut queues = self.0.lock();
+        let mut queues = self.by_shard.lock();
         let entry = queues.entry(shard);
         let is_first = matches!(entry, Entry::Vacant(_));
-        entry.or_default().push_back(write);
+        entry.or_default().insert(write.arrival, write);
         is_first
     }
 
     /// Returns the next round, which starts with the `outdated` writes. If there is none, removes the queue.
     fn next_round(&self, shard: ShardId, outdated: Vec<QueuedWrite>, writes_max: usize) -> Option<Vec<QueuedWrite>> {
-        let mut queues = self.0.lock();
+        let mut queues = self.by_shard.lock();
         let queue = queues.get_mut(&shard)?;
-        outdated.into_iter().rev().for_each(|write| queue.push_front(write));
+        queue.extend(
+            outdated.into_iter().filter(|write| !write.respond.is_closed()).map(|write| (write.arrival, write)),
+        );
         let mut round = Vec::with_capacity(queue.len().min(writes_max));
         let mut keys = 0;
         let mut bytes = 0;
         while round.len() < writes_max
             && keys < ROUND_KEYS_MAX
             && bytes < ROUND_BYTES_MAX
-            && let Some(write) = queue.pop_front()
+            && let Some((_, write)) = queue.pop_first()
         {
             if !write.respond.is_closed() {
                 keys += write.keys.as_slice().len();
@@ -122,7 +150,10 @@ impl Server {
     ) -> Result<Response, ServiceError> {
         let (respond, response) = oneshot::channel();
         let shard = target.shard.id();
+        let arrival = self.counters.arrivals.fetch_add(1, Ordering::Relaxed);
+        let guard = QueueGuard { queues: &self.counters, shard, arrival };
         let write = QueuedWrite {
+            arrival,
             request: request.clone(),
             keys: keys.clone(),
             target: target.clone(),
@@ -136,6 +167,7 @@ impl Server {
         match timeout_at(deadline, response).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(errors::outcome_unknown(shard)),
+            Err(_) if guard.withdraw() => Err(errors::deadline("queue", Outcome::NotApplied)),
             Err(_) => Err(errors::deadline("propose", Outcome::Unknown)),
         }
     }
@@ -172,7 +204,7 @@ impl Server {
         round
     }
 
-    /// Leaves in `round` the writes that were outdated. Fails only before it has proposed any.
+    /// Leaves in `round` the writes that were outdated or deferred. Fails only before it has proposed any.
     async fn try_counter_round(&self, round: &mut Vec<QueuedWrite>) -> Result<(), ServiceError> {
         let Some(last) = round.iter().max_by_key(|write| write.deadline) else { return Ok(()) };
         requests::refuse_redis(&last.target.view, &last.target.space, "INCRBY or a script")?;
@@ -182,14 +214,16 @@ impl Server {
         let mut results = ProposeResults::default();
         let mut proposals = Vec::with_capacity(round.len());
         for (number, write) in round.iter().enumerate() {
-            proposals.push(self.propose_in_chain(&mut chain, write, results.slot(number)));
+            let is_due = chain.can_evaluate(&write.request, &write.keys);
+            proposals.push(is_due.then(|| self.propose_in_chain(&mut chain, write, results.slot(number))));
         }
         drop(chain);
         let mut proposed = HashMap::with_capacity(round.len());
-        for (number, (write, proposal)) in round.drain(..).zip(proposals).enumerate() {
+        for (number, (write, proposal)) in std::mem::take(round).into_iter().zip(proposals).enumerate() {
             match proposal {
-                Ok(impossible) => _ = proposed.insert(number, (write, impossible)),
-                Err(error) => write.finish(Err(error)),
+                Some(Ok(impossible)) => _ = proposed.insert(number, (write, impossible)),
+                Some(Err(error)) => write.finish(Err(error)),
+                None => round.push(write),
             }
         }
         while !proposed.is_empty() {
@@ -220,8 +254,9 @@ impl Server {
         let call = self.local(target, *deadline);
         check_write(&call, request)?;
         call.follow(requests::header(request));
-        let evaluation = chain.push(request, keys)?;
+        let evaluation = chain.evaluate(request, keys)?;
         call.propose(evaluation.command(&call, request, keys)?, slot, Duration::ZERO)?;
+        chain.push(request, keys, &evaluation);
         Ok(evaluation.impossible)
     }
 }

@@ -70,6 +70,8 @@ async fn refusals_change_nothing(keyspace: &Keyspace) -> Result<()> {
     ensure!(content(keyspace, "").await? == before);
     let repeated = keyspace.batch().add("z", 1, ..).add("b", 2, ..).add("z", 3, ..).add("b", 4, ..).delete("b");
     ensure!(repeated.with_values().await?.values == [1001, 2, 1004, 6]);
+    let drains = (0..5).map(|_| keyspace.batch().add("b", 1, ..=1).delete("b").with_values());
+    ensure!(try_join_all(drains).await?.iter().all(|added| added.values == [1]));
     ensure!(keyspace.get("b").await?.is_none());
     Ok(())
 }
@@ -80,10 +82,14 @@ async fn concurrent_payments_spend_exactly_the_balance(keyspace: &Keyspace) -> R
     let mut watch = keyspace.watch().key("z").await?;
     let mut paid = Vec::new();
     // Each payment is sent twice.
-    for result in join_all((100..124).map(|number| transfer(keyspace, number / 2, 1).with_values())).await {
+    let results = join_all((100..124).map(|number| transfer(keyspace, number / 2, 1).with_values())).await;
+    for (number, result) in (100..).zip(results) {
         match result {
             Ok(added) => paid.extend(added.result.applied().then_some(added.values)),
-            Err(AddError::OutOfBounds(bound)) => ensure!(bound.current == 0, "{bound:?}"),
+            Err(AddError::OutOfBounds(bound)) => {
+                let receipt = keyspace.get(format!("receipt/{}", number / 2)).await?;
+                ensure!(bound.current == 0 && receipt.is_none(), "{bound:?} with {receipt:?}");
+            }
             Err(AddError::Failed(error)) => return Err(error.into()),
         }
     }

@@ -13,6 +13,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::RefusedAdd;
 use kv_proto::pb::v1::condition::Expected as WireExpected;
 use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::write_operation::Operation as WireOperation;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::{Condition, EncodedCommand, Expected, Operation, Versioned};
 
@@ -83,11 +84,16 @@ impl<'r> Chain<'r> {
         Self { cipher, counters, written: HashSet::new() }
     }
 
-    /// Evaluates the next write. Later writes build on its sums if it is likely to apply.
-    pub fn push(&mut self, request: &'r Request, keys: &'r Keys) -> Result<Evaluation<'r>, ServiceError> {
-        let evaluation = self.evaluate(request, keys)?;
+    /// Returns false if an earlier write of the chain puts or deletes one of the write's counters.
+    #[must_use]
+    pub fn can_evaluate(&self, request: &Request, keys: &Keys) -> bool {
+        super::keys(request, keys).all(|(key, _)| self.counters.contains_key(&key[..]))
+    }
+
+    /// Appends a proposed write. Later writes build on its sums if it is likely to apply.
+    pub fn push(&mut self, request: &'r Request, keys: &Keys, evaluation: &Evaluation<'r>) {
         if evaluation.impossible.is_some() || !self.is_likely_to_apply(request) {
-            return Ok(evaluation);
+            return;
         }
         for sum in &evaluation.sums {
             if let Some((number, stored)) = &sum.result {
@@ -99,7 +105,11 @@ impl<'r> Chain<'r> {
         if !conditions.is_empty() {
             self.written.extend(operations.iter().map(|operation| &operation.key()[..]));
         }
-        Ok(evaluation)
+        for (operation, key) in operations.iter().zip(keys.iter().skip(conditions.len())) {
+            if matches!(operation.operation, Some(WireOperation::Put(_) | WireOperation::Delete(_))) {
+                self.counters.remove(key);
+            }
+        }
     }
 
     /// A prepare changes no value yet, and of several batches that race for one key, only the first wins.
@@ -110,7 +120,8 @@ impl<'r> Chain<'r> {
             && !racing.any(|condition| self.written.contains(&condition.key[..]))
     }
 
-    fn evaluate(&self, request: &Request, keys: &'r Keys) -> Result<Evaluation<'r>, ServiceError> {
+    /// Computes the sums of the next write.
+    pub fn evaluate(&self, request: &Request, keys: &'r Keys) -> Result<Evaluation<'r>, ServiceError> {
         let mut sums: Vec<Sum<'r>> = Vec::new();
         let mut impossible = None;
         for add in adds(request) {

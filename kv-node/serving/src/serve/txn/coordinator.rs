@@ -234,8 +234,13 @@ impl Server {
         let has_committed = answers.iter().flatten().any(|answer| answer.state() == TransactionState::Committed);
         let with_sums = answers.iter().flatten().filter(|answer| !answer.sums.is_empty());
         let sums = with_sums.fold(Sums::default(), |all, answer| all.union(&Sums(answer.sums.clone())));
+        let guards = guards_of_refused_add(parts, &answers);
         let is_snapshot = parts.iter().any(|(_, part)| part.keep_ms > 0);
         let mut verdict = if is_snapshot { combine_snapshot_votes(answers) } else { combine_votes(answers) };
+        if matches!(verdict, Verdict::AddRefused(_)) && !self.are_still_prepared(&transaction, &guards, deadline).await
+        {
+            verdict = Verdict::Aborted;
+        }
         if let Verdict::Undecided { error, prepared: true } = verdict {
             verdict = if has_committed {
                 // An earlier attempt committed, so never abort, even if the primary shard was merged away since.
@@ -251,6 +256,13 @@ impl Server {
         // Recovery resolves an undecided transaction, unless the client resends it first.
         let committed = if let Verdict::Committed { commit, .. } = &verdict { commit.at.0 } else { 0 };
         Ok(PrepareOutcome { verdict, transaction, began, seen: seen.max(committed), sums })
+    }
+
+    /// Returns whether these participants have kept their locks since they voted.
+    async fn are_still_prepared(&self, transaction: &TransactionRef, shards: &[ShardId], deadline: Instant) -> bool {
+        let ask = |shard: &ShardId| self.participate(transaction.step(*shard, TransactionStep::Inquire), deadline);
+        let answers = join_all(shards.iter().map(ask)).await;
+        answers.into_iter().all(|answer| answer.is_ok_and(|answer| answer.state() == TransactionState::Prepared))
     }
 
     /// Prepares one part, and translates the index of a failed condition to its index in the batch.
@@ -350,6 +362,23 @@ impl Server {
             }
         }
     }
+}
+
+/// If an add was refused, returns the other participants that have conditions. Their votes may be stale: an older
+/// transaction can abort this one, make a condition false, and spend the balance before the add is evaluated.
+fn guards_of_refused_add(
+    parts: &[(ShardId, TransactionPart)],
+    answers: &[Result<ParticipateResponse, ServiceError>],
+) -> Vec<ShardId> {
+    let refuses = |answer: &Result<ParticipateResponse, ServiceError>| {
+        answer.as_ref().is_ok_and(|answer| answer.refused_add.is_some())
+    };
+    if !answers.iter().any(refuses) {
+        return Vec::new();
+    }
+    let guards =
+        parts.iter().zip(answers).filter(|((_, part), answer)| !part.conditions.is_empty() && !refuses(answer));
+    guards.map(|((shard, _), _)| *shard).collect()
 }
 
 /// The failpoint after one participant's vote, for ordinary and staged transactions.
