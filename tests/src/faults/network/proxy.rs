@@ -101,25 +101,26 @@ async fn serve(stream: TcpStream, from: SocketAddr, node: Node) {
         let _ = target.set_nodelay(true);
         let ((client_in, client_out), (node_in, node_out)) = (stream.into_split(), target.into_split());
         let (frozen, held) = (rules.clone(), disruptions);
-        let pumps = async {
+        let mut pumps = std::pin::pin!(async {
             // A half-close ends one direction; an error ends both.
             let _ = tokio::try_join!(pump(client_in, node_out, towards), pump(node_in, client_out, back));
+        });
+        let is_frozen = tokio::select! {
+            () = &mut pumps => false,
+            is_frozen = disrupted(frozen, party, node.number, held) => is_frozen,
         };
-        tokio::select! {
-            () = pumps => {}
-            () = disrupted(frozen, party, node.number, held) => {}
+        if is_frozen {
+            // The pumps keep their sockets open, but are no longer polled.
+            sleep(FREEZE_DURATION).await;
         }
     };
     forward.await;
 }
 
-/// Returns when the connection must be closed: immediately after a reset, and [`FREEZE_DURATION`] after a freeze.
-async fn disrupted(mut rules: watch::Receiver<Table>, from: Party, number: usize, before: Disruptions) {
+/// Waits until the connection is reset or frozen. Returns whether it is frozen.
+async fn disrupted(mut rules: watch::Receiver<Table>, from: Party, number: usize, before: Disruptions) -> bool {
     let changed = rules.wait_for(|table| table.disruptions(from, number) != before).await;
-    let frozen = changed.is_ok_and(|table| table.disruptions(from, number).freezes != before.freezes);
-    if frozen {
-        sleep(FREEZE_DURATION).await;
-    }
+    changed.is_ok_and(|table| table.disruptions(from, number).freezes != before.freezes)
 }
 
 #[derive(Clone)]
