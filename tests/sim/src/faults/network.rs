@@ -87,7 +87,9 @@ impl Network {
 
     async fn open(&self, host: String, port: u16) -> io::Result<Box<dyn Stream>> {
         let from = self.world.state.lock().node();
+        // A node reaches itself through its loopback address.
         let to = (0..=self.world.plan.nodes).find(|machine| name(*machine) == host);
+        let to = if host == "127.0.0.1" { from } else { to };
         let route = Route { from, to: to.ok_or(io::ErrorKind::HostUnreachable)? };
         while let Some(outage) = self.outage(route) {
             if outage.refuses {
