@@ -73,14 +73,14 @@ fn is_late(error: &CallFailure) -> bool {
 fn weight(received: &Explained) -> u8 {
     let error = &received.error;
     if !received.cause.is_empty() {
-        3
+        4
     } else if matches!(error, ServiceError::NoLeader { .. }) {
-        1
+        2
     } else if is_overdue(received) {
-        0
+        1
     } else {
         let is_route = error.route_hint().is_some() || matches!(error, ServiceError::ShardNotFound { .. });
-        if is_route { 0 } else { 2 }
+        if is_route { 0 } else { 3 }
     }
 }
 
@@ -222,6 +222,13 @@ mod tests {
     fn nodes_that_do_not_answer_explain_why_a_shard_has_no_leader() {
         let failures = [("c:1", no_leader().into()), ("a:1", spared("a:1"))];
         assert_eq!(received(&failures), "shard 2 has no leader; cannot connect to a:1: connection refused");
+    }
+
+    #[test]
+    fn a_redirect_does_not_hide_the_timeout_at_the_leader() {
+        let overdue = ServiceError::DeadlineExceeded { stage: "propose".to_owned(), outcome: Outcome::Unknown };
+        let redirect = ServiceError::NotLeader { hint: Box::default() };
+        assert_eq!(received(&[("a:1", overdue.clone().into()), ("b:1", redirect.into())]), overdue.to_string());
     }
 
     #[test]
