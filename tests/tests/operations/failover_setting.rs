@@ -112,6 +112,8 @@ async fn fast_failover_is_refused_before_an_upgrade_and_stays_off_until_it_is_re
     cluster.node_mut(1).set_known_level(None);
     cluster.restart(1).await?;
     wait::until("the upgrade to finish", HANG_TIMEOUT, || run(&cluster, "upgrade finish", 0)).await?;
+    let finished = kvctl::expect(&cluster.endpoints(), &["upgrade", "finish"], 0).await?;
+    ensure!(finished.stderr.contains("--fast-failover on"), "{}", finished.stderr);
     run(&cluster, "keyspace create new", 0).await?;
     ensure_settings(&cluster, &["new"], &["default", "system"]).await?;
     run(&cluster, "keyspace update system --fast-failover on", 0).await?;

@@ -180,7 +180,7 @@ fn parse_words(line: &str, encodings: Encodings) -> Result<Operation, String> {
             Err("found a JSON array: put each object on its own line, for example with jq -c '.[]'".to_owned())
         }
         [first, ..] => Err(format!(
-            "a line must begin with put, del, # or {{, not with {}",
+            "a line must begin with put, del, # or {{, not with {}; batch --atomic also takes add, is, exists and absent",
             values::shorten(&values::show(first), 20)
         )),
         [] => Err("the line is empty".to_owned()),

@@ -44,7 +44,7 @@ pub(super) fn page(context: &PageContext) -> PageResult {
             .text("Fast failover", |one| shown_fast_failover(one))
             .buttons(may, |one| {
                 html! {
-                    (button("Failover", "keyspace/failover", &one.name))
+                    (button("Failover mode", "keyspace/failover", &one.name))
                     (button("Delete", "keyspace/delete", &one.name))
                 }
             });
@@ -79,7 +79,7 @@ pub(super) fn form(verb: &str, context: &PageContext) -> Option<Form> {
                 .choice("Fast failover", "fast_failover", INITIAL_FAILOVER)
         }
         "failover" => Form::new(
-            format!("Failover of keyspace {name}"),
+            format!("Failover mode of keyspace {name}"),
             format!("PATCH /v1/keyspaces/{}", url::encode(name)),
             "With fast failover, a crashed leader is replaced at once, and lease reads take a quorum round.",
         )

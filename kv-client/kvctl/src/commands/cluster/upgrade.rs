@@ -9,7 +9,8 @@ mod checks;
 use std::time::Duration;
 
 use clap::Subcommand;
-use kv_proto::levels::{FIRST, of_catalog};
+use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::levels::{FAST_FAILOVER, FIRST, of_catalog};
 use kv_proto::pb::admin::v1::{FinishUpgradeRequest, GetCatalogRequest, NodeListing, NodeState};
 use kv_view::human;
 use serde_json::{Value, json};
@@ -92,7 +93,22 @@ impl Context {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        if asked.next_feature_level >= FAST_FAILOVER {
+            self.note_slow_failover().await;
+        }
         Ok(())
+    }
+
+    /// Points out fast failover, which an upgrade leaves off, until the catalog has it.
+    async fn note_slow_failover(&self) {
+        let catalog = self.admin().get_catalog(GetCatalogRequest {}).await.ok().and_then(|response| response.catalog);
+        let mut keyspaces = catalog.iter().flat_map(|catalog| &catalog.keyspaces);
+        if keyspaces.any(|keyspace| keyspace.keyspace_id == SYSTEM_KEYSPACE.0 && !keyspace.fast_failover) {
+            self.output.note(
+                "fast failover is off in the keyspace system and in keyspaces from before the upgrade; \
+                 to turn it on: kvctl keyspace update NAME --fast-failover on",
+            );
+        }
     }
 
     async fn levels(&self) -> Result<FeatureLevels, Failure> {

@@ -57,6 +57,10 @@ impl AtomicBatch {
             }
             self.conditions.extend(condition.map(|step| (number, step)));
         } else if let Some(add) = Add::parse(line, encodings)? {
+            let writes_key = |write: &Write| matches!(write, Write::Plain(plain) if plain.row().0[..] == add.key[..]);
+            if let Some((earlier, _)) = self.writes.iter().find(|(_, write)| writes_key(write)) {
+                return Err(format!("an add cannot follow the put or del of its key in line {earlier}"));
+            }
             self.bytes += add.key.len();
             self.writes.push((number, Write::Add(add)));
         } else if let Some(operation) = parse(line, encodings, ignored)? {
@@ -170,6 +174,14 @@ impl Context {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_add_after_a_put_of_its_key_names_that_line() {
+        let mut batch = AtomicBatch::default();
+        let mut push = |number, line| batch.push(number, line, Encodings::default(), &mut IgnoredNames::default());
+        assert!(push(1, "put q 1").is_ok() && push(2, "add r 1").is_ok());
+        assert!(push(3, "add q 1").is_err_and(|why| why.ends_with("in line 1")));
+    }
 
     #[test]
     fn an_atomic_batch_over_the_limit_is_refused_before_it_is_sent() {
