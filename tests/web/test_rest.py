@@ -159,18 +159,49 @@ class Rest(unittest.TestCase):
             self.assertEqual([one["outcome"] for one in listed if one["id"] == name].count("ok"), 1)
 
     def test_a_wait_for_an_election_is_one_slow_request(self) -> None:
+        # With fast failover, the election would be too short for a slow request.
+        kvctl(self.nodes, "keyspace", "create", "leased", "--shards=1", "--fast-failover=off")
+        put = "PUT /v1/keyspaces/leased/keys/elected?timeout=60s"
+
         def wait_for_one() -> None:
-            name = fetch(self.node, f"PUT {KEYS}/elected", b"").headers["X-Request-Id"]
+            name = fetch(self.node, put, b"").headers["X-Request-Id"]
             served = json.loads(kvctl(self.nodes, "-o", "json", "explain", name))["requests"][-1]
             (leader,) = [node for node in self.nodes if ok(node, "GET /v1/node")["node"] == served["node"]]
             leader.kill()
             try:
                 other = next(node for node in self.nodes if node is not leader)
-                name = fetch(other, f"PUT {KEYS}/elected?timeout=60s", b"").headers["X-Request-Id"]
+                name = fetch(other, put, b"").headers["X-Request-Id"]
                 message, listed = kvctl([other], "explain", name), ok(other, "GET /v1/requests?limit=1000")["requests"]
             finally:
                 leader.start()
                 leader.await_probes()
+            self.assertRegex(message, r"^This put took \S+, \S+ of it waiting for a leader")
+            self.assertEqual([one["outcome"] for one in listed if one["id"] == name], ["ok"])
+
+        until(wait_for_one)
+
+    def test_the_attempts_without_a_quorum_are_one_slow_request(self) -> None:
+        def retried(node: Node) -> set[str]:
+            listed = ok(node, "GET /v1/requests?limit=1000")["requests"]
+            return {one["id"] for one in listed if [stage["name"] for stage in one["stages"]] == ["attempts"]}
+
+        def wait_for_one() -> None:
+            name = fetch(self.node, f"PUT {KEYS}/elected?timeout=60s", b"").headers["X-Request-Id"]
+            served = json.loads(kvctl(self.nodes, "-o", "json", "explain", name))["requests"][-1]
+            other = next(node for node in self.nodes if ok(node, "GET /v1/node")["node"] != served["node"])
+            killed = [node for node in self.nodes if node is not other]
+            before = retried(other)
+            for node in killed:
+                node.kill()
+            with ThreadPoolExecutor() as pool:
+                put = pool.submit(fetch, other, f"PUT {KEYS}/elected?timeout=60s", b"")
+                until(lambda: self.assertTrue(retried(other) - before))
+                for node in killed:
+                    node.start()
+                for node in killed:
+                    node.await_probes()
+            name = put.result().headers["X-Request-Id"]
+            message, listed = kvctl([other], "explain", name), ok(other, "GET /v1/requests?limit=1000")["requests"]
             self.assertRegex(message, r"^This put took \S+ in \d+ attempts, \S+ of it waiting for a leader")
             own = [(one["outcome"], one["stages"][0]["name"]) for one in listed if one["id"] == name]
             self.assertEqual(own, [("ok", "attempts")])

@@ -117,7 +117,9 @@ pub(super) fn is_copy(copy: &RequestRecord, attempt: &RequestRecord) -> bool {
     // Failures follow each other closely, so clock skew is tolerated only for a success.
     let leeway = if is_forward(attempt) && copy.failure.is_empty() && !is_forward(copy) { CLOCK_SKEW_US } else { 0 };
     let meanwhile = attempt.began_us.saturating_sub(leeway)..=ended_us(attempt).saturating_add(leeway);
-    (is_forward(attempt) || !attempt.failure.is_empty())
+    // A node may forward an attempt and then win the election, so that the other node refuses it or sends it back.
+    let is_returned = is_forward(copy) || matches!(copy.failure.as_str(), "NO_LEADER" | "NOT_LEADER");
+    (is_forward(attempt) || !attempt.failure.is_empty() || is_returned)
         && (copy.node_id != attempt.node_id && copy.call == attempt.call && copy.took_us < attempt.took_us)
         && meanwhile.contains(&copy.began_us.saturating_add(copy.took_us / 2))
 }

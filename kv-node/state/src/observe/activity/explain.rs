@@ -60,7 +60,7 @@ pub fn explain(mut records: Vec<RequestRecord>, witnesses: &[NodeEvents], slow: 
     let slowest = request.attempts().max_by_key(|attempt| attempt.took_us).unwrap_or(request.last);
     causes.extend(stalls(served(slowest, &records), witnesses));
     causes.truncate(CAUSES_MAX);
-    let mut summary = summary(request, &records);
+    let mut summary = summary(request, &records, witnesses);
     let (began, ended) = span(&records);
     summary = match requests.len() {
         1 => format!("This {summary}"),
@@ -83,7 +83,7 @@ fn served<'a>(attempt: &'a RequestRecord, records: &'a [RequestRecord]) -> &'a R
 }
 
 /// Summarizes the request as the client saw it, and then as the node that finally served it did.
-fn summary(request: &Request<'_>, records: &[RequestRecord]) -> String {
+fn summary(request: &Request<'_>, records: &[RequestRecord], witnesses: &[NodeEvents]) -> String {
     let last = request.last;
     let served = served(request.last, records);
     let mut text = format!("{} took {}", last.call, time(request.took_us()));
@@ -93,10 +93,23 @@ fn summary(request: &Request<'_>, records: &[RequestRecord]) -> String {
         text += &format!(" in {count} attempts, {waited} of it waiting for {awaited}.");
         text += &format!(" The last attempt took {}", time(last.took_us));
     }
+    // A node held the attempt until the election. Its stages include that wait, and would suggest another cause.
+    if let Some(held_us) = time_until_election(last, witnesses).filter(|held_us| *held_us >= last.took_us / 2) {
+        return format!("{text}, {} of it waiting for a leader.", time(held_us));
+    }
     if served.node_id != last.node_id {
         text += &format!(". Node {} forwarded it, and it spent {}", last.node_id, time(served.took_us));
     }
     text + &at_node(served)
+}
+
+/// Returns the time from the start of a successful attempt to the last election that its shard held meanwhile.
+fn time_until_election(attempt: &RequestRecord, witnesses: &[NodeEvents]) -> Option<u64> {
+    let events = seen(witnesses).map(|(_, event)| event);
+    let elections = events.filter(|event| event.kind() == EventKind::Election && event.subject == attempt.shard_id);
+    let waits = elections.filter_map(|event| event.ended_us.checked_sub(attempt.began_us));
+    let longest = waits.filter(|wait_us| *wait_us <= attempt.took_us).max();
+    longest.filter(|_| attempt.failure.is_empty())
 }
 
 fn at_node(record: &RequestRecord) -> String {
