@@ -86,7 +86,7 @@ impl Replacements {
         let locks = self.by_name.contains_key(destination).then(|| {
             format!(
                 "the locks and elections of keyspace {destination} return to their restored state while leases still \
-                 renew, so a later holder is not told that it has lost its lock: stop programs that use etcd's locks \
+                 renew, so a later holder is not notified that it has lost its lock: stop programs that use etcd's locks \
                  or elections before the restore ends, and start them afterwards"
             )
         });

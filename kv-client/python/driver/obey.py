@@ -102,12 +102,12 @@ def condition(told: Json) -> kv.Condition:
     return kv.Condition(**options(told, "key", "value", "version", "exists"))
 
 
-def operation(told: Json) -> kv.Operation:
-    if integers := {name: int(text) for name, text in options(told, "delta", "min", "max").items()}:
-        return kv.Add(raw(told["key"]), **integers, **options(told, "ttl_ms"))
-    if told.get("value") is None:
-        return kv.Delete(raw(told["key"]))
-    return kv.Put(**options(told, "key", "value", "ttl_ms"))
+def operation(fields: Json) -> kv.Operation:
+    if integers := {name: int(text) for name, text in options(fields, "delta", "min", "max").items()}:
+        return kv.Add(raw(fields["key"]), **integers, **options(fields, "ttl_ms"))
+    if fields.get("value") is None:
+        return kv.Delete(raw(fields["key"]))
+    return kv.Put(**options(fields, "key", "value", "ttl_ms"))
 
 
 class Driver:

@@ -301,7 +301,7 @@ impl RoutingState<'_> {
         if needs_relay && let Some(plan) = self.guess(shard, seen) {
             return plan;
         }
-        // All peers seem silent for a moment after this node has started or stalled.
+        // All peers briefly seem silent after this node has started or stalled.
         let may_be_led = state.map_or(seen.hosted.is_none(), |state| state == Liveness::Silent);
         let worst = if may_be_led { Liveness::Silent } else { Liveness::Up };
         if has_quorum(shard, |node| (seen.liveness)(node) <= worst) {

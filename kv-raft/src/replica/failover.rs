@@ -2,7 +2,7 @@
 //!
 //! A follower that suspects its leader's node polls the other voters. A voter agrees if it shares the suspicion, and is
 //! not the better candidate itself. One refusal vetoes, so only the best candidate campaigns, and a leader that any voter
-//! still reaches stays in office. A poll changes no state, and does not wake a hibernated shard.
+//! still reaches is not replaced. A poll changes no state, and does not wake a hibernated shard.
 //!
 //! The suspicion may be false, so the candidate waits until the leader lease has ended, unless the leader has *waived*
 //! it. A leader with fast failover does so in every append, and confirms lease reads with a quorum for the rest of its

@@ -115,7 +115,7 @@ func (s *Scope) leaderCheck(route *routes.Route, asked uint64, attempt int) func
 	return func() bool { return s.hasSuccessor(route.Range.Start, asked) }
 }
 
-// hasSuccessor tells whether the shard is known to have another leader. If not, it asks a replica in the background.
+// hasSuccessor reports whether the shard is known to have another leader. If not, it asks a replica in the background.
 func (s *Scope) hasSuccessor(position string, silent uint64) bool {
 	route := s.routes.Load().At(position)
 	if route == nil {

@@ -136,7 +136,7 @@ class Pipeline:
         return result
 
     def _time_out(self, number: int, answer: Cell[Answer]) -> Answer:
-        """Ends a call. Answers are given under the lock, so one that came at the last moment is kept."""
+        """Ends a call. Responses are delivered under the lock, so a concurrent response is kept."""
         with self._lock:
             self._unsent.pop(number, None)
             is_sent = self._sent.pop(number, None) is not None
