@@ -362,7 +362,11 @@ impl Cluster {
     pub async fn leader_after(&self, term: u64) -> Arc<Replica> {
         let found = eventually("a leader of a later term", || {
             let mut replicas = self.nodes.values().map(TestNode::replica);
-            replicas.find(|replica| replica.is_leader() && replica.status().term > term).map(Arc::clone)
+            // The term in a replica's status rises with its vote, while the old leader may still report that it leads.
+            let is_successor = |replica: &&Arc<Replica>| {
+                replica.leader().is_some_and(|leader| leader.replica == replica.replica() && leader.term > term)
+            };
+            replicas.find(is_successor).map(Arc::clone)
         });
         found.await
     }
