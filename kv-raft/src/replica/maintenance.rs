@@ -226,8 +226,10 @@ pub(super) async fn follow_suspects(shared: Arc<Shared>) {
             shared.metrics.peer_suspicions.inc();
             tracing::info!(peer = %node, "node is suspected to have stopped: its connections closed and cannot be reopened");
         }
+        if !suspects.is_empty() {
+            shared.replicas().into_iter().for_each(Replica::consider_failover);
+        }
         known = suspects;
-        shared.replicas().into_iter().for_each(Replica::consider_failover);
     }
 }
 

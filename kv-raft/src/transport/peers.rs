@@ -57,10 +57,8 @@ pub(super) struct PeerCell {
     compared: watch::Sender<()>,
     /// Microseconds; 0 if it was not measured.
     round_trip: AtomicU64,
-    /// The node's current process. Changed only under the `streams` lock.
+    /// The node's current process. Changed only under the `suspicion` lock.
     incarnation: AtomicU64,
-    /// The number of streams to and from that process.
-    streams: Mutex<usize>,
     suspicion: Mutex<Suspicion>,
     suspects: watch::Sender<()>,
     connected: AtomicBool,
@@ -101,13 +99,9 @@ impl PeerStreamGuard {
 
 impl Drop for PeerStreamGuard {
     fn drop(&mut self) {
-        let mut streams = self.cell.streams.lock();
+        let mut suspicion = self.cell.suspicion.lock();
         if self.is_current() {
-            // The count was reset if the process was replaced and then accepted again.
-            *streams = streams.saturating_sub(1);
-            if *streams == 0 {
-                self.cell.record(ConnectionEvent::LastStreamClosed);
-            }
+            self.cell.record_in(&mut suspicion, ConnectionEvent::StreamClosed);
         }
     }
 }
@@ -115,13 +109,12 @@ impl Drop for PeerStreamGuard {
 impl PeerCell {
     /// Returns whether a different process is live as this node, with an open stream and recent messages.
     pub(super) fn is_taken(&self, incarnation: u64, silence: Duration) -> bool {
-        let streams = self.streams.lock();
-        self.is_taken_with(*streams, incarnation, silence)
+        self.is_taken_with(&self.suspicion.lock(), incarnation, silence)
     }
 
-    fn is_taken_with(&self, streams: usize, incarnation: u64, silence: Duration) -> bool {
+    fn is_taken_with(&self, suspicion: &Suspicion, incarnation: u64, silence: Duration) -> bool {
         let is_other = self.incarnation.load(Ordering::Relaxed) != incarnation;
-        is_other && streams > 0 && self.is_alive(silence)
+        is_other && suspicion.has_streams() && self.is_alive(silence)
     }
 
     /// Returns whether `incarnation` is the node's current process, or no process is known.
@@ -133,27 +126,29 @@ impl PeerCell {
     /// Registers a stream and makes its process the current one. Returns `None` if another process is live as this
     /// node.
     pub(super) fn enter(self: &Arc<Self>, incarnation: u64, silence: Duration) -> Option<PeerStreamGuard> {
-        let mut streams = self.streams.lock();
-        if self.is_taken_with(*streams, incarnation, silence) {
+        let mut suspicion = self.suspicion.lock();
+        if self.is_taken_with(&suspicion, incarnation, silence) {
             return None;
         }
         let is_new_process = self.incarnation.swap(incarnation, Ordering::Relaxed) != incarnation;
-        self.record(ConnectionEvent::StreamOpened { is_new_process });
+        self.record_in(&mut suspicion, ConnectionEvent::StreamOpened { is_new_process });
         if is_new_process {
-            *streams = 0;
             // The level is unknown until the new process reports it.
             self.set_known_level(0);
             self.is_compared.store(false, Ordering::Release);
             *self.sample.lock() = None;
         }
-        *streams += 1;
-        drop(streams);
+        drop(suspicion);
         self.heard();
         Some(PeerStreamGuard { cell: Arc::clone(self), incarnation })
     }
 
     pub(super) fn record(&self, event: ConnectionEvent) {
-        if self.suspicion.lock().record(event, Instant::now()) {
+        self.record_in(&mut self.suspicion.lock(), event);
+    }
+
+    fn record_in(&self, suspicion: &mut Suspicion, event: ConnectionEvent) {
+        if suspicion.record(event, Instant::now()) {
             self.suspects.send_replace(());
         }
     }
@@ -267,7 +262,6 @@ impl Peers {
             compared: self.compared.clone(),
             round_trip: AtomicU64::new(0),
             incarnation: AtomicU64::new(0),
-            streams: Mutex::new(0),
             suspicion: Mutex::default(),
             suspects: self.suspects.clone(),
             connected: AtomicBool::new(false),
@@ -290,7 +284,7 @@ impl Peers {
     }
 
     pub(super) fn has_streams(&self, node: NodeId) -> bool {
-        self.cells.read().get(&node).is_some_and(|cell| *cell.streams.lock() > 0)
+        self.cells.read().get(&node).is_some_and(|cell| cell.suspicion.lock().has_streams())
     }
 
     pub(super) fn watch_suspects(&self) -> watch::Receiver<()> {

@@ -20,7 +20,8 @@ pub(super) enum ConnectionEvent {
     StreamOpened {
         is_new_process: bool,
     },
-    LastStreamClosed,
+    /// A stream of the current process has ended.
+    StreamClosed,
     LinkUp,
     /// The link broke, and could not be reopened in time.
     ReconnectFailed,
@@ -29,7 +30,8 @@ pub(super) enum ConnectionEvent {
 /// The evidence that one peer's process has ended.
 #[derive(Debug, Default)]
 pub(super) struct Suspicion {
-    has_streams: bool,
+    /// The number of streams to and from the peer's current process.
+    streams: usize,
     reconnect_failed: bool,
     last_false_hint: Option<Instant>,
     is_suspected: bool,
@@ -40,8 +42,12 @@ impl Suspicion {
         self.is_suspected
     }
 
+    pub(super) fn has_streams(&self) -> bool {
+        self.streams > 0
+    }
+
     fn has_hint(&self) -> bool {
-        self.reconnect_failed && !self.has_streams
+        self.reconnect_failed && !self.has_streams()
     }
 
     /// Records an event. Returns whether the suspicion began or ended.
@@ -50,12 +56,14 @@ impl Suspicion {
             ConnectionEvent::StreamOpened { is_new_process } => {
                 if is_new_process {
                     self.last_false_hint = None;
+                    self.streams = 0;
                 } else if self.has_hint() {
                     self.last_false_hint = Some(now);
                 }
-                self.has_streams = true;
+                self.streams += 1;
             }
-            ConnectionEvent::LastStreamClosed => self.has_streams = false,
+            // The count was reset if the process was replaced and then accepted again.
+            ConnectionEvent::StreamClosed => self.streams = self.streams.saturating_sub(1),
             ConnectionEvent::LinkUp => self.reconnect_failed = false,
             ConnectionEvent::ReconnectFailed => self.reconnect_failed = true,
         }
@@ -67,7 +75,7 @@ impl Suspicion {
 
 #[cfg(test)]
 mod tests {
-    use super::ConnectionEvent::{LastStreamClosed, LinkUp, ReconnectFailed, StreamOpened};
+    use super::ConnectionEvent::{LinkUp, ReconnectFailed, StreamClosed, StreamOpened};
     use super::*;
 
     const NEW: ConnectionEvent = StreamOpened { is_new_process: true };
@@ -84,10 +92,12 @@ mod tests {
     #[test]
     fn a_suspicion_needs_closed_streams_and_a_failed_reconnect_in_either_order() {
         let after = |events: &[_]| is_suspected_after(&mut Suspicion::default(), events, Instant::now());
-        assert!(after(&[NEW, LastStreamClosed, ReconnectFailed]) && after(&[NEW, ReconnectFailed, LastStreamClosed]));
-        assert!(!after(&[NEW, LastStreamClosed]) && !after(&[NEW, ReconnectFailed]));
-        assert!(!after(&[NEW, ReconnectFailed, LinkUp, LastStreamClosed]));
-        assert!(!after(&[NEW, LastStreamClosed, ReconnectFailed, NEW]));
+        assert!(after(&[NEW, StreamClosed, ReconnectFailed]) && after(&[NEW, ReconnectFailed, StreamClosed]));
+        assert!(!after(&[NEW, StreamClosed]) && !after(&[NEW, ReconnectFailed]));
+        assert!(!after(&[NEW, ReconnectFailed, LinkUp, StreamClosed]));
+        assert!(!after(&[NEW, StreamClosed, ReconnectFailed, NEW]));
+        assert!(!after(&[NEW, SAME, StreamClosed, ReconnectFailed]), "one stream is still open");
+        assert!(after(&[NEW, NEW, StreamClosed, ReconnectFailed]), "the replaced process's stream does not count");
     }
 
     #[test]
@@ -96,7 +106,7 @@ mod tests {
         let mut reset_after = |process, uptime| {
             assert!(!is_suspected_after(&mut suspicion, &[process, LinkUp], now));
             now += uptime;
-            is_suspected_after(&mut suspicion, &[LastStreamClosed, ReconnectFailed], now)
+            is_suspected_after(&mut suspicion, &[StreamClosed, ReconnectFailed], now)
         };
         assert!(reset_after(NEW, Duration::ZERO));
         assert!((0..10).all(|_| !reset_after(SAME, DISTRUST_PERIOD / 2)));
