@@ -1,7 +1,7 @@
-//! Raft between builds: node 1 runs release 10bc577, node 2 release 07e7b54f, and node 3 this build.
+//! Raft between builds: some nodes run releases, and the others this build.
 //!
 //! Each test takes the builds through both roles of one part of the protocol, under the workload of the storms. The
-//! cluster stays at the feature level of 10bc577. Balancing is paused, so that leaders stay where a test puts them.
+//! cluster stays at the feature level of its oldest release. Balancing is paused, so that leaders stay where a test puts them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,8 +28,8 @@ use kv_tier::{HANG_TIMEOUT, choose, limit};
 use kv_workloads::recorder::Recorder;
 
 use super::{
-    SECOND, THIRD, admin_of, ensure_holds, feature_level, replica_on, replicas_on, restart_with, wait_for_purge,
-    with_short_logs,
+    FOURTH, Release, SECOND, THIRD, admin_of, ensure_holds, feature_level, replica_on, replicas_on, restart_with,
+    wait_for_purge, with_short_logs,
 };
 
 const NODES: [usize; 3] = [1, 2, 3];
@@ -70,27 +70,35 @@ struct MixedCluster {
     busy_shard: u64,
     /// The only shard of [`QUIET`].
     quiet_shard: u64,
+    /// The feature level of the oldest build.
+    level: u32,
 }
 
 impl MixedCluster {
-    /// Starts three nodes of the oldest build, and upgrades two. Returns `None` if the clone lacks a release.
-    async fn start(settings: Settings) -> Result<Option<Self>> {
-        let Some(second) = released::binaries(SECOND.commit)? else { return Ok(None) };
-        let Some(third) = released::binaries(THIRD.commit)? else { return Ok(None) };
-        let mut cluster = Cluster::start(Settings { binaries: Some(second), ..settings.shards(1) }).await?;
+    /// Starts three nodes of the first of `releases`, and upgrades nodes 2 and 3: to the other releases, and then to this
+    /// build. Returns `None` if the clone lacks a release.
+    async fn start(releases: &[Release], settings: Settings) -> Result<Option<Self>> {
+        let mut builds = Vec::new();
+        for release in releases {
+            let Some(binaries) = released::binaries(release.commit)? else { return Ok(None) };
+            builds.push((Some(binaries), release.level));
+        }
+        builds.resize(NODES.len(), (None, NEWEST));
+        let (oldest, level) = builds[0].clone();
+        let mut cluster = Cluster::start(Settings { binaries: oldest, ..settings.shards(1) }).await?;
         let mut admin = cluster.admin().await?;
         mixed::prepare(admin.clone()).await?;
         let quiet = CreateKeyspaceRequest { name: QUIET.to_owned(), shards: 1, ..CreateKeyspaceRequest::default() };
         admin.create_keyspace(quiet).await?;
         cluster.voters(3).await?;
         admin.service().set_balance(with_change_timeout(SetBalanceRequest { paused: true })).await?;
-        for (number, binaries, level) in [(2, Some(third), THIRD.level), (3, None, NEWEST)] {
+        for (number, (binaries, level)) in NODES.into_iter().zip(builds).skip(1) {
             cluster.node_mut(number).stop().await?;
             restart_with(&mut cluster, number, binaries).await?;
             let supported = admin_of(&cluster, number).await?.node_status().await?.known_feature_level;
             ensure!(supported == level, "node {number} runs a build of feature level {supported}, not {level}");
         }
-        feature_level(&cluster, SECOND.level).await?;
+        feature_level(&cluster, level).await?;
 
         let client = cluster.client().await?;
         let seed = kv_tier::seed();
@@ -100,7 +108,7 @@ impl MixedCluster {
         let workload = workload.start(&client, cluster.endpoints(), recorder.clone()).await?;
         let busy_shard = admin.first_shard("default").await?;
         let quiet_shard = admin.first_shard(QUIET).await?;
-        Ok(Some(Self { cluster, client, recorder, workload, busy_shard, quiet_shard }))
+        Ok(Some(Self { cluster, client, recorder, workload, busy_shard, quiet_shard, level }))
     }
 
     /// Prints a step, and records it in the history.
@@ -233,7 +241,7 @@ impl MixedCluster {
     /// Stops the workload, and checks its history, the replicas and the nodes' logs.
     async fn finish(self) -> Result<()> {
         self.compare_replicas().await?;
-        feature_level(&self.cluster, SECOND.level).await?;
+        feature_level(&self.cluster, self.level).await?;
         let history = self.workload.stop(&self.client).await?;
         let verdict = verdict::judge(&history);
         println!("{verdict}");
@@ -253,10 +261,10 @@ fn header(keyspace: &str, wrong_node: WrongNode) -> RequestHeader {
     RequestHeader { keyspace: keyspace.to_owned(), wrong_node: wrong_node.into(), ..raw::header().unwrap_or_default() }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
-async fn a_leader_transfer_between_any_two_builds_takes_one_election() -> Result<()> {
-    let Some(mut mixed) = MixedCluster::start(Settings::default().rare_elections()).await? else { return Ok(()) };
+async fn a_leader_transfer_between_any_two_builds_takes_one_election(releases: &[Release]) -> Result<()> {
+    let Some(mut mixed) = MixedCluster::start(releases, Settings::default().rare_elections()).await? else {
+        return Ok(());
+    };
     mixed.transfer_along_all_pairs("default").await?;
 
     // Of three voters, either of the other two elects the successor, which would hide a build that refuses its vote.
@@ -283,10 +291,8 @@ async fn a_leader_transfer_between_any_two_builds_takes_one_election() -> Result
     mixed.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
-async fn a_killed_leader_of_each_build_is_replaced_by_each_other_build() -> Result<()> {
-    let Some(mut mixed) = MixedCluster::start(Settings::default()).await? else { return Ok(()) };
+async fn a_killed_leader_of_each_build_is_replaced_by_each_other_build(releases: &[Release]) -> Result<()> {
+    let Some(mut mixed) = MixedCluster::start(releases, Settings::default()).await? else { return Ok(()) };
     let shard = mixed.busy_shard;
     for (leader, successor) in PAIRS {
         mixed.lead_all(leader).await?;
@@ -307,10 +313,27 @@ async fn a_killed_leader_of_each_build_is_replaced_by_each_other_build() -> Resu
     mixed.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
-async fn a_follower_catches_up_from_the_log_of_each_other_build() -> Result<()> {
-    let Some(mut mixed) = MixedCluster::start(Settings::default()).await? else { return Ok(()) };
+/// Both followers survive, so those of this build poll voters that may not know early elections.
+async fn two_followers_replace_a_killed_leader_of_each_build(releases: &[Release]) -> Result<()> {
+    let Some(mut mixed) = MixedCluster::start(releases, Settings::default()).await? else { return Ok(()) };
+    let shard = mixed.busy_shard;
+    for leader in NODES {
+        mixed.lead_all(leader).await?;
+        mixed.wait_for_commits(leader, shard, STEP_ENTRIES).await?;
+        mixed.step(format!("kill the leader, node {leader}"));
+        let term = replica_on(&mixed.cluster, leader, shard).await?.term;
+        mixed.cluster.node_mut(leader).kill().await?;
+        let followers: Vec<usize> = NODES.into_iter().filter(|number| *number != leader).collect();
+        mixed.wait_for_election(shard, term, &followers).await?;
+        mixed.ensure_serves("default").await?;
+        mixed.cluster.restart(leader).await?;
+        mixed.compare_replicas().await?;
+    }
+    mixed.finish().await
+}
+
+async fn a_follower_catches_up_from_the_log_of_each_other_build(releases: &[Release]) -> Result<()> {
+    let Some(mut mixed) = MixedCluster::start(releases, Settings::default()).await? else { return Ok(()) };
     for (leader, follower) in PAIRS {
         mixed.lead_all(leader).await?;
         mixed.step(format!("node {follower} catches up from the log of node {leader}"));
@@ -328,10 +351,8 @@ async fn a_follower_catches_up_from_the_log_of_each_other_build() -> Result<()> 
     mixed.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
-async fn a_follower_installs_a_snapshot_of_each_other_build() -> Result<()> {
-    let Some(mut mixed) = MixedCluster::start(with_short_logs()).await? else { return Ok(()) };
+async fn a_follower_installs_a_snapshot_of_each_other_build(releases: &[Release]) -> Result<()> {
+    let Some(mut mixed) = MixedCluster::start(releases, with_short_logs()).await? else { return Ok(()) };
     for (leader, follower) in PAIRS {
         mixed.lead_all(leader).await?;
         mixed.step(format!("node {follower} installs a snapshot of node {leader}"));
@@ -350,10 +371,8 @@ async fn a_follower_installs_a_snapshot_of_each_other_build() -> Result<()> {
     mixed.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
-async fn an_uncommitted_tail_is_overwritten_by_a_leader_of_each_other_build() -> Result<()> {
-    let Some(mixed) = MixedCluster::start(Settings::default().breakable()).await? else { return Ok(()) };
+async fn an_uncommitted_tail_is_overwritten_by_a_leader_of_each_other_build(releases: &[Release]) -> Result<()> {
+    let Some(mixed) = MixedCluster::start(releases, Settings::default().breakable()).await? else { return Ok(()) };
     let (cluster, shard) = (&mixed.cluster, mixed.quiet_shard);
     let rules = cluster.network().context("the network has no proxies")?.rules();
     for (deposed, successor) in PAIRS {
@@ -394,15 +413,13 @@ async fn an_uncommitted_tail_is_overwritten_by_a_leader_of_each_other_build() ->
     mixed.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
-async fn a_shard_led_by_each_build_hibernates_and_wakes_for_writes_and_elections() -> Result<()> {
+async fn a_shard_led_by_each_build_hibernates_and_wakes_for_writes_and_elections(releases: &[Release]) -> Result<()> {
     // With the default timeouts, a node that pauses for half a second changes the term. As with them, a woken shard
     // stays awake for longer than a leader lease and an election timeout together, so missing heartbeats cause an
     // election.
     let timeouts = ["election_timeout_min = \"2500ms\"", "election_timeout_max = \"3s\"", "hibernate_after = \"7s\""];
     let settings = timeouts.into_iter().fold(Settings::default(), Settings::line);
-    let Some(mut mixed) = MixedCluster::start(settings).await? else { return Ok(()) };
+    let Some(mut mixed) = MixedCluster::start(releases, settings).await? else { return Ok(()) };
     let shard = mixed.quiet_shard;
     for leader in NODES {
         mixed.lead_all(leader).await?;
@@ -432,10 +449,8 @@ async fn a_shard_led_by_each_build_hibernates_and_wakes_for_writes_and_elections
     mixed.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
-async fn a_leader_of_each_build_splits_shards_and_moves_other_builds_replicas() -> Result<()> {
-    let Some(mut mixed) = MixedCluster::start(Settings::default()).await? else { return Ok(()) };
+async fn a_leader_of_each_build_splits_shards_and_moves_other_builds_replicas(releases: &[Release]) -> Result<()> {
+    let Some(mut mixed) = MixedCluster::start(releases, Settings::default()).await? else { return Ok(()) };
     let spare = mixed.cluster.join_node().await?;
     mixed.cluster.ready().await?;
     let mut admin = mixed.cluster.admin().await?;
@@ -466,3 +481,35 @@ async fn a_leader_of_each_build_splits_shards_and_moves_other_builds_replicas() 
     }
     mixed.finish().await
 }
+
+/// Declares each scenario as a test of both mixes of builds.
+macro_rules! scenarios {
+    ($($name:ident),* $(,)?) => {
+        mod with_10bc577_and_07e7b54f {
+            $(#[tokio::test(flavor = "multi_thread")]
+            #[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
+            async fn $name() -> anyhow::Result<()> {
+                super::$name(&[super::SECOND, super::THIRD]).await
+            })*
+        }
+
+        mod with_e55afe38 {
+            $(#[tokio::test(flavor = "multi_thread")]
+            #[ignore = "long tier: builds release e55afe38"]
+            async fn $name() -> anyhow::Result<()> {
+                super::$name(&[super::FOURTH]).await
+            })*
+        }
+    };
+}
+
+scenarios!(
+    a_leader_transfer_between_any_two_builds_takes_one_election,
+    a_killed_leader_of_each_build_is_replaced_by_each_other_build,
+    two_followers_replace_a_killed_leader_of_each_build,
+    a_follower_catches_up_from_the_log_of_each_other_build,
+    a_follower_installs_a_snapshot_of_each_other_build,
+    an_uncommitted_tail_is_overwritten_by_a_leader_of_each_other_build,
+    a_shard_led_by_each_build_hibernates_and_wakes_for_writes_and_elections,
+    a_leader_of_each_build_splits_shards_and_moves_other_builds_replicas,
+);
