@@ -116,6 +116,11 @@ impl Timing {
         self.election_max * 3 + sync_allowance(sync_time)
     }
 
+    /// Returns how long an append replaces a shard's heartbeats. An idle follower thus gets every second heartbeat.
+    pub(crate) fn heartbeat_gap(&self) -> Duration {
+        self.heartbeat * 3 / 2
+    }
+
     /// Returns the time without messages after which a peer counts as unreachable.
     #[must_use]
     pub fn silence(&self) -> Duration {

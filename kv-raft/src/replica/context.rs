@@ -466,9 +466,8 @@ impl Shared {
             // `replica::quorum` triggers the heartbeats of all shards together, so that they share messages.
             enable_heartbeat: false,
             heartbeat_interval: millis(timing.heartbeat),
-            // Appends also serve as heartbeats. The age of an acknowledged request includes its round trip, so a shorter
-            // limit would add heartbeats to an overloaded node. Distant followers still get one per interval.
-            heartbeat_min_interval: Some(millis(timing.heartbeat * 3 / 2)),
+            // When one follower needs a heartbeat, this spares those that have acknowledged a recent append.
+            heartbeat_min_interval: Some(millis(timing.heartbeat_gap())),
             election_timeout_min: millis(timing.election_min),
             election_timeout_max: millis(timing.election_max),
             enable_pre_vote: Some(true),

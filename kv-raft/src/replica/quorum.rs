@@ -42,10 +42,12 @@ pub(super) struct QuorumMonitor {
 }
 
 impl Replica {
-    /// Sends heartbeats if this replica leads and is not about to hibernate. Called once per heartbeat interval.
+    /// Sends the heartbeats that are due, if this replica leads and is not about to hibernate. Called once per heartbeat
+    /// interval.
     pub(super) fn beat(&self) {
         self.end_campaign_delay();
-        if self.is_leader() && !self.sleep.is_dozing() {
+        let gap = self.context.timing.heartbeat_gap();
+        if self.is_leader() && !self.sleep.is_dozing() && self.outbound.is_heartbeat_due(gap) {
             // Never wait: a Raft core with a full queue is stalled anyway. Unconstrained, or tokio's task budget would
             // skip some shards.
             let _ = unconstrained(self.raft.trigger().heartbeat()).now_or_never();

@@ -20,6 +20,8 @@ mod appends;
 
 mod deferral;
 
+mod contact;
+
 mod snapshot;
 
 mod link;

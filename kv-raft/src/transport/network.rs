@@ -29,6 +29,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::appends::{Append, Appended, Appends, DelayLimits, Request};
+use super::contact::Contact;
 use super::link::{CallError, Link};
 use super::messages::{self, MessageError};
 use super::{Inner, snapshot};
@@ -55,8 +56,15 @@ pub(crate) struct Outbound {
     waived_term: AtomicU64,
     /// Whether the shard spends messages to avoid batching delays.
     pub(crate) favours_latency: Arc<AtomicBool>,
-    /// Per follower, the signal to send delayed requests immediately.
-    hurry: Mutex<BTreeMap<ReplicaId, Arc<Notify>>>,
+    followers: Mutex<BTreeMap<ReplicaId, Arc<Follower>>>,
+}
+
+/// The state that the connections to one follower share.
+#[derive(Debug, Default)]
+struct Follower {
+    /// The signal to send delayed requests immediately.
+    hurry: Arc<Notify>,
+    contact: Mutex<Contact>,
 }
 
 impl Outbound {
@@ -97,14 +105,28 @@ impl Outbound {
     /// Sends the follower's delayed request immediately, or its next one if none is delayed, because the follower is
     /// waiting for it.
     pub(crate) fn hurry(&self, to: ReplicaId) {
-        if let Some(hurry) = self.hurry.lock().get(&to) {
-            hurry.notify_one();
+        if let Some(follower) = self.followers.lock().get(&to) {
+            follower.hurry.notify_one();
         }
     }
 
     /// Returns the signal that [`Outbound::hurry`] raises for a follower.
+    #[cfg(test)]
     pub(crate) fn hurry_of(&self, to: ReplicaId) -> Arc<Notify> {
-        Arc::clone(self.hurry.lock().entry(to).or_default())
+        Arc::clone(&self.follower(to).hurry)
+    }
+
+    /// Returns whether any follower needs a heartbeat, because no append has been sent to it within `gap`.
+    pub(crate) fn is_heartbeat_due(&self, gap: Duration) -> bool {
+        let now = Instant::now();
+        let followers = self.followers.lock();
+        // A replica that has left the group has no connection.
+        let connected = followers.values().filter(|follower| Arc::strong_count(follower) > 1);
+        connected.fold(false, |is_due, follower| follower.contact.lock().take_due(gap, now) || is_due)
+    }
+
+    fn follower(&self, to: ReplicaId) -> Arc<Follower> {
+        Arc::clone(self.followers.lock().entry(to).or_default())
     }
 }
 
@@ -129,8 +151,8 @@ impl RaftNetworkFactory<ShardRaft> for Network {
         let link = self.inner.link(NodeId(member.node));
         let inner = Arc::clone(&self.inner);
         let outbound = Arc::clone(&self.outbound);
-        let hurry = outbound.hurry_of(to);
-        Connection { inner, link, from: self.from, to, outbound, hurry, permit: None }
+        let follower = outbound.follower(to);
+        Connection { inner, link, from: self.from, to, outbound, follower, permit: None }
     }
 }
 
@@ -141,7 +163,7 @@ pub(crate) struct Connection {
     from: ReplicaAddress,
     to: ReplicaId,
     outbound: Arc<Outbound>,
-    hurry: Arc<Notify>,
+    follower: Arc<Follower>,
     /// The permit for the next snapshot transfer.
     permit: Option<snapshot::SendPermit>,
 }
@@ -215,8 +237,14 @@ impl Connection {
         let waives_lease = self.outbound.waive(request.vote.leader_id.term);
         let frame = Frame { waives_lease, ..self.frame(FrameKind::Append, body) };
         let answer = self.link().call(frame, self.inner.config.timing.call_timeout(sync_time));
+        let follower = Arc::clone(&self.follower);
+        follower.contact.lock().record_sent(sent);
         let answer = async move {
-            let answer = answer.await.map_err(error)?;
+            let answer = answer.await;
+            if matches!(answer, Err(CallError::Refused { .. })) {
+                follower.contact.lock().record_refusal();
+            }
+            let answer = answer.map_err(error)?;
             if let Some(metrics) = observed {
                 let taken = sent.elapsed();
                 metrics.observe_duration(Stage::Replicate, taken);
@@ -262,7 +290,7 @@ impl RaftNetworkV2<ShardRaft> for Connection {
                 input,
                 send,
                 DelayLimits::until(
-                    Arc::clone(&this.hurry),
+                    Arc::clone(&this.follower.hurry),
                     Arc::clone(&this.outbound.favours_latency),
                     Arc::clone(&this.inner.commit_groups),
                 ),

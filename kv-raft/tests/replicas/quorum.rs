@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::cluster::asleep;
-use crate::support::{self, Cluster, eventually, hibernating, put, scaled, stable};
+use crate::support::{self, Cluster, awake, eventually, hibernating, put, scaled, stable};
 use kv_proto::ids::{NodeId, ReplicaId};
 use kv_raft::replica::{ProposeError, ReadError, ReadMode};
+use kv_raft::timing::Timing;
 use kv_tier::HANG_TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -159,5 +160,26 @@ async fn commands_queued_without_a_quorum_are_refused_and_writes_resume_with_a_m
         assert_eq!(cluster.get(key).await, None, "{key} was reported as not applied");
     }
     cluster.converged().await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_responses_add_no_heartbeats() {
+    const HEARTBEATS: u32 = 20;
+    let timing = Timing { heartbeat: awake().heartbeat, ..stable() };
+    let mut cluster = Cluster::start(2, timing.clone()).await;
+    let leader = NodeId(cluster.leader().await.replica().0);
+    let follower = *cluster.nodes.keys().find(|node| **node != leader).unwrap();
+    cluster.move_away(follower, timing.heartbeat * 3 / 10).await;
+    cluster.put("a", "1").await;
+    cluster.converged().await;
+
+    let sent = &cluster.nodes[&leader].metrics.frames_sent;
+    let began = Instant::now();
+    let goal = sent.get() + u64::from(HEARTBEATS);
+    eventually("the heartbeats", || (sent.get() >= goal).then_some(())).await;
+    // A stall can only lengthen this time.
+    let intervals = began.elapsed().div_duration_f64(timing.heartbeat);
+    assert!(intervals > f64::from(HEARTBEATS) * 1.25, "{HEARTBEATS} heartbeats in {intervals} intervals");
     cluster.stop_all().await;
 }
