@@ -3,6 +3,8 @@
 //! Each test takes the builds through both roles of one part of the protocol, under the workload of the storms. The
 //! cluster stays at the feature level of its oldest release. Balancing is paused, so that leaders stay where a test puts them.
 
+mod mixes;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -28,8 +30,8 @@ use kv_tier::{HANG_TIMEOUT, choose, limit};
 use kv_workloads::recorder::Recorder;
 
 use super::{
-    FOURTH, Release, SECOND, THIRD, admin_of, ensure_holds, feature_level, replica_on, replicas_on, restart_with,
-    wait_for_purge, with_short_logs,
+    Release, admin_of, ensure_holds, feature_level, replica_on, replicas_on, restart_with, wait_for_purge,
+    with_short_logs,
 };
 
 const NODES: [usize; 3] = [1, 2, 3];
@@ -481,35 +483,3 @@ async fn a_leader_of_each_build_splits_shards_and_moves_other_builds_replicas(re
     }
     mixed.finish().await
 }
-
-/// Declares each scenario as a test of both mixes of builds.
-macro_rules! scenarios {
-    ($($name:ident),* $(,)?) => {
-        mod with_10bc577_and_07e7b54f {
-            $(#[tokio::test(flavor = "multi_thread")]
-            #[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
-            async fn $name() -> anyhow::Result<()> {
-                super::$name(&[super::SECOND, super::THIRD]).await
-            })*
-        }
-
-        mod with_e55afe38 {
-            $(#[tokio::test(flavor = "multi_thread")]
-            #[ignore = "long tier: builds release e55afe38"]
-            async fn $name() -> anyhow::Result<()> {
-                super::$name(&[super::FOURTH]).await
-            })*
-        }
-    };
-}
-
-scenarios!(
-    a_leader_transfer_between_any_two_builds_takes_one_election,
-    a_killed_leader_of_each_build_is_replaced_by_each_other_build,
-    two_followers_replace_a_killed_leader_of_each_build,
-    a_follower_catches_up_from_the_log_of_each_other_build,
-    a_follower_installs_a_snapshot_of_each_other_build,
-    an_uncommitted_tail_is_overwritten_by_a_leader_of_each_other_build,
-    a_shard_led_by_each_build_hibernates_and_wakes_for_writes_and_elections,
-    a_leader_of_each_build_splits_shards_and_moves_other_builds_replicas,
-);
