@@ -122,7 +122,8 @@ impl Outbound {
         let followers = self.followers.lock();
         // A replica that has left the group has no connection.
         let connected = followers.values().filter(|follower| Arc::strong_count(follower) > 1);
-        connected.fold(false, |is_due, follower| follower.contact.lock().take_due(gap, now) || is_due)
+        // One heartbeat round serves all followers, so take the refusals of each.
+        connected.filter(|follower| follower.contact.lock().take_due(gap, now)).count() > 0
     }
 
     fn follower(&self, to: ReplicaId) -> Arc<Follower> {

@@ -86,7 +86,7 @@ impl MixedCluster {
             builds.push((Some(binaries), release.level));
         }
         builds.resize(NODES.len(), (None, NEWEST));
-        let (oldest, level) = builds[0].clone();
+        let (oldest, level) = builds.first().cloned().context("there are no nodes")?;
         let mut cluster = Cluster::start(Settings { binaries: oldest, ..settings.shards(1) }).await?;
         let mut admin = cluster.admin().await?;
         mixed::prepare(admin.clone()).await?;
