@@ -51,6 +51,11 @@ impl Store {
         self.separation().has_headers.load(Ordering::Acquire)
     }
 
+    /// Returns false if all rows are smaller than a blob, except any that were written before separation began.
+    pub(super) fn may_have_large_rows(&self) -> bool {
+        !self.is_separating() || self.may_have_headers()
+    }
+
     /// Call it before the `headers` table gets a row.
     pub(super) fn expect_headers(&self) {
         self.separation().has_headers.store(true, Ordering::Release);

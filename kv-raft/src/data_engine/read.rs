@@ -7,12 +7,11 @@
 //! Invariants: each call reads one consistent state; a read at a timestamp fails if its versions may have been
 //! garbage-collected, even during the read.
 //!
-//! Not here: range scans (`scan`); batches of independent reads (`multi_get`); ensuring that the state is recent enough
+//! Not here: range scans (`scan`); reads of several keys (`multi_get`); ensuring that the state is recent enough
 //! (`replica::reads`).
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 use rocksdb::{DBPinnableSlice, ErrorKind, ReadOptions, ReadTier, Snapshot};
@@ -34,9 +33,6 @@ use super::txn::prepared::TransactionRecord;
 use super::write_buffer::Buffered;
 use crate::command::Versioned;
 use crate::types::LogId;
-
-/// For each key, its row or deletion if the write buffer has one.
-type BufferedRows = Vec<Option<Option<Bytes>>>;
 
 /// A replica's applied state to read from; cheap to clone. Each call reads one consistent state, which is the one at
 /// [`ReadView::applied`] or a later one. All calls but [`ReadView::get_cached`] block on disk if the cache misses.
@@ -106,6 +102,10 @@ impl ReadView {
     #[must_use]
     pub fn without_recent_writes(self) -> Self {
         Self { drains_buffer: false, ..self }
+    }
+
+    pub(super) fn heeds_locks(&self) -> bool {
+        self.heeds_locks
     }
 
     pub(super) fn fills_cache(&self) -> bool {
@@ -267,49 +267,8 @@ impl ReadView {
         self.within(key)?;
         self.readable(at)?;
         let snapshot = self.snapshot()?;
-        let found = self.version_at(&snapshot, key, at)?;
+        let found = self.stored_at(&snapshot, key, at, &mut 0)?.filter(|version| version.ends.is_alive(at));
         self.readable(at)?;
-        Ok(found)
-    }
-
-    /// Reads several keys from one state, the latest or that at `at`, in request order. It stops when the keys found
-    /// and their values exceed `bytes_max`, so the result can be shorter than `keys`.
-    pub fn get_many(
-        &self,
-        keys: &[&[u8]],
-        at: Option<Timestamp>,
-        bytes_max: usize,
-    ) -> Result<Vec<Option<Versioned>>, DataError> {
-        keys.iter().try_for_each(|key| self.within(key))?;
-        at.map_or(Ok(()), |at| self.readable(at))?;
-        let (snapshot, buffered) = match at {
-            Some(_) => (self.snapshot()?, Vec::new()),
-            None => self.latest_state(keys)?,
-        };
-        self.check_current()?;
-        let read = |key: &[u8], buffered: Option<Option<Bytes>>| {
-            self.check_cancelled()?;
-            match (at, buffered) {
-                (Some(at), _) => self.version_at(&snapshot, key, at),
-                (None, Some(row)) => Ok(row.map(to_shared).transpose()?.filter(|row| self.is_alive(row))),
-                (None, None) => {
-                    let row = self.latest(&snapshot, key)?.map(|row| to_versioned(&row)).transpose()?;
-                    Ok(row.filter(|row| self.is_alive(row)))
-                }
-            }
-        };
-        let mut found = Vec::with_capacity(keys.len());
-        let mut bytes = 0;
-        let mut buffered = buffered.into_iter();
-        for key in keys {
-            let version = read(key, buffered.next().flatten())?;
-            bytes += version.as_ref().map_or(0, |version| key.len() + version.value.len());
-            if bytes > bytes_max {
-                break;
-            }
-            found.push(version);
-        }
-        at.map_or(Ok(()), |at| self.readable(at))?;
         Ok(found)
     }
 
@@ -349,33 +308,8 @@ impl ReadView {
 
     /// Fails if the range has changed or is frozen. Call it after taking a snapshot: keys that have moved to another
     /// replica would be inconsistent with the rest.
-    fn check_current(&self) -> Result<(), DataError> {
+    pub(super) fn check_current(&self) -> Result<(), DataError> {
         if self.is_current() && !self.progress.frozen { Ok(()) } else { Err(DataError::RangeChanged) }
-    }
-
-    /// Returns a RocksDB snapshot and the buffered rows of `keys`. They are consistent, because the lock blocks new
-    /// rows and a row leaves the buffer only after RocksDB has it.
-    fn latest_state(&self, keys: &[&[u8]]) -> Result<(Snapshot<'_>, BufferedRows), DataError> {
-        let take = || {
-            let write_buffer = self.replica_state.write_buffer.read();
-            let rows = keys.iter().map(|key| match write_buffer.get(&self.latest_key(key)) {
-                Buffered::Row(row) => Some(Some(row)),
-                Buffered::InSortedRun => None,
-                Buffered::Absent => Some(None),
-            });
-            rows.collect::<Option<_>>().map(|rows| (self.store.db().snapshot(), rows))
-        };
-        loop {
-            let state = if self.heeds_locks { self.replica_state.locks.between(keys, take) } else { Ok(take()) };
-            match state.map_err(DataError::Locked)? {
-                Some(state) => return Ok(state),
-                None => self.replica_state.write_out(&self.store)?,
-            }
-        }
-    }
-
-    fn version_at(&self, snapshot: &Snapshot<'_>, key: &[u8], at: Timestamp) -> Result<Option<Versioned>, DataError> {
-        Ok(self.stored_at(snapshot, key, at, &mut 0)?.filter(|version| version.ends.is_alive(at)))
     }
 
     /// Returns the version that was stored at a timestamp, even if it had expired by then. Adds the size of the rows
@@ -387,10 +321,22 @@ impl ReadView {
         at: Timestamp,
         read_bytes: &mut usize,
     ) -> Result<Option<Versioned>, DataError> {
-        if let Some(row) = self.latest(snapshot, key)? {
+        self.version_from(snapshot, key, self.latest(snapshot, key)?.as_deref(), at, read_bytes)
+    }
+
+    /// Like [`ReadView::stored_at`], given the key's row in the `latest` table.
+    pub(super) fn version_from(
+        &self,
+        snapshot: &Snapshot<'_>,
+        key: &[u8],
+        latest: Option<&[u8]>,
+        at: Timestamp,
+        read_bytes: &mut usize,
+    ) -> Result<Option<Versioned>, DataError> {
+        if let Some(row) = latest {
             *read_bytes += row.len();
-            if read_version(&row)?.0.commit <= at {
-                return to_versioned(&row).map(Some);
+            if read_version(row)?.0.commit <= at {
+                return to_versioned(row).map(Some);
             }
         }
         self.old_version_at(snapshot, key, at, read_bytes)
@@ -444,11 +390,11 @@ impl ReadView {
         self.store.checked(snapshot.get_pinned_cf(self.store.table(Table::Latest), self.latest_key(key)))
     }
 
-    fn latest_key(&self, key: &[u8]) -> Vec<u8> {
+    pub(super) fn latest_key(&self, key: &[u8]) -> Vec<u8> {
         keys::latest(self.progress.areas.of(key), key)
     }
 
-    fn within(&self, key: &[u8]) -> Result<(), DataError> {
+    pub(super) fn within(&self, key: &[u8]) -> Result<(), DataError> {
         let outside = || DataError::OutsideRange { key: key.escape_ascii().to_string() };
         if self.progress.frozen {
             return Err(DataError::RangeChanged);

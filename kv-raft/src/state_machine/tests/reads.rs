@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
+use rocksdb::perf::{PerfContext, PerfMetric};
 
 use super::*;
 use crate::command::{Reply, Versioned};
@@ -197,6 +198,30 @@ async fn a_read_of_many_keys_stops_at_its_size_limit() {
     let keys = keys.each_ref().map(<[u8; 100]>::as_slice);
     let found = |bytes_max| view.get_many(&keys, None, bytes_max).unwrap().len();
     assert_eq!([100, 101, 302, 303].map(found), [0, 1, 2, 3]);
+}
+
+#[tokio::test]
+async fn a_read_of_many_stored_keys_uses_multi_get_and_keeps_their_order() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = newest_replica(dir.path(), HOUR);
+    let names: Vec<_> = (0..100).rev().map(|number| format!("k{number:03}").into_bytes()).collect();
+    let keys: Vec<&[u8]> = names.iter().map(Vec::as_slice).collect();
+    let stored: Vec<_> = keys.iter().step_by(2).map(|key| put(key, key)).collect();
+    apply(&mut machine, &[batch(1, Timestamp(1000), &stored)]).await;
+    engine.flush().await.unwrap();
+    let first = engine.view(SHARD).unwrap().last_commit();
+    let buffered: Vec<_> = keys.iter().step_by(5).map(|key| put(key, b"new")).collect();
+    apply(&mut machine, &[batch(2, Timestamp(2000), &buffered)]).await;
+    let view = engine.view(SHARD).unwrap();
+    let metric = |metric| PerfContext::default().metric(metric);
+    for at in [None, Some(first)] {
+        let before = metric(PerfMetric::GetReadBytes);
+        let found = view.get_many(&keys, at, 1 << 20).unwrap();
+        assert_eq!(metric(PerfMetric::GetReadBytes), before, "a key was read alone");
+        let alone = |key: &&[u8]| at.map_or_else(|| view.get(key), |at| view.get_at(key, at)).unwrap();
+        assert_eq!(found, keys.iter().map(alone).collect::<Vec<_>>());
+    }
+    assert!(metric(PerfMetric::MultigetReadBytes) > 0);
 }
 
 #[tokio::test]
