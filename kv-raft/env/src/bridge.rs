@@ -10,6 +10,7 @@ use std::pin::Pin;
 use rocksdb::{AsColumnFamilyRef as _, AsRawPtr as _, ColumnFamily, DB, Options};
 
 use crate::blob_sizes::{BlobSizes, blob_bytes_between, blob_file_of, new_blob_sizes};
+use crate::boundaries::FileBoundaries;
 use crate::cipher::{FileCipher, cipher_for_new_file, cipher_of_file, header_bytes, names_manifest};
 use crate::keys::StorageKeys;
 use crate::manifest::read_limit;
@@ -119,6 +120,12 @@ pub(crate) mod ffi {
     }
 
     extern "Rust" {
+        type FileBoundaries;
+
+        fn first_above(self: &FileBoundaries, key: &[u8]) -> Vec<u8>;
+    }
+
+    extern "Rust" {
         type Sampler;
         type DiskGuard;
 
@@ -212,6 +219,7 @@ pub(crate) mod ffi {
         fn add_blob_collector(options: Pin<&mut RawOptions>);
         fn blob_bytes(db: &RawDb, table: &RawTable, start: &[u8], end: &[u8]) -> Result<u64>;
         fn add_sample_collector(options: Pin<&mut RawOptions>);
+        fn add_partitioner(options: Pin<&mut RawOptions>, boundaries: Box<FileBoundaries>);
         fn list_files(db: &RawDb, table: &RawTable) -> FileList;
         fn file_properties(db: &RawDb, table: &RawTable, file: &TableFile, may_scan: bool) -> Result<FileProperties>;
         fn has_row(db: &RawDb, table: &RawTable, key: &[u8], sequence: u64, ignored_files: &[u64]) -> Result<bool>;
@@ -249,7 +257,7 @@ fn copy_bytes(bytes: &[u8]) -> Vec<u8> {
 // RocksDB's threads share the Rust types, which the compiler cannot see.
 const _: () = {
     const fn is_shareable<T: Send + Sync>() {}
-    is_shareable::<(StorageKeys, FileCipher)>();
+    is_shareable::<(StorageKeys, FileCipher, FileBoundaries)>();
 };
 
 // SAFETY: RocksDB requires every `FileSystem` to be safe for concurrent use.

@@ -12,11 +12,13 @@ pub mod tables;
 mod bridge;
 pub mod samples;
 mod blob_sizes;
+mod boundaries;
 mod manifest;
 mod cipher;
 pub mod keys;
 
 pub use self::allocator::release_free_memory;
+pub use self::boundaries::FileBoundaries;
 pub use self::cipher::DAMAGED_HEADER;
 pub use self::environment::{Environment, FileReader, FileWriter};
 pub use self::iterator::{BoundedIterator, IteratorOptions};

@@ -6,6 +6,7 @@
 #include "kv-env/src/bridge.rs.h"
 #include "rocksdb/metadata.h"
 #include "rocksdb/sst_file_reader.h"
+#include "rocksdb/sst_partitioner.h"
 #include "rocksdb/table_properties.h"
 
 namespace kv {
@@ -86,6 +87,59 @@ class SampleCollectorFactory final : public rocksdb::TablePropertiesCollectorFac
   const char* Name() const override { return "SampleCollectorFactory"; }
 };
 
+// Ends the output files of a compaction at the boundaries (boundaries.rs) that lay in its key range when it began.
+class Partitioner final : public rocksdb::SstPartitioner {
+ public:
+  explicit Partitioner(std::vector<std::string> boundaries) : boundaries_(std::move(boundaries)) {}
+
+  rocksdb::PartitionerResult ShouldPartition(const rocksdb::PartitionerRequest& request) override {
+    return separates(*request.prev_user_key, *request.current_user_key) ? rocksdb::kRequired : rocksdb::kNotRequired;
+  }
+
+  bool CanDoTrivialMove(const rocksdb::Slice& first, const rocksdb::Slice& last) override {
+    return !separates(first, last);
+  }
+
+  const char* Name() const override { return "Partitioner"; }
+
+ private:
+  bool separates(const rocksdb::Slice& lower, const rocksdb::Slice& upper) const {
+    const auto above = std::upper_bound(boundaries_.begin(), boundaries_.end(), lower.ToStringView());
+    return above != boundaries_.end() && *above <= upper.ToStringView();
+  }
+
+  // Ascending.
+  std::vector<std::string> boundaries_;
+};
+
+class PartitionerFactory final : public rocksdb::SstPartitionerFactory {
+ public:
+  explicit PartitionerFactory(rust::Box<FileBoundaries> boundaries) : boundaries_(std::move(boundaries)) {}
+
+  std::unique_ptr<rocksdb::SstPartitioner> CreatePartitioner(
+      const rocksdb::SstPartitioner::Context& context) const override {
+    // The node merges small files on purpose, and would repeat a merge that has left them apart.
+    if (context.is_manual_compaction) return nullptr;
+    std::vector<std::string> within;
+    for (auto key = first_above(context.smallest_user_key);
+         !key.empty() && key <= context.largest_user_key.ToStringView(); key = first_above(key)) {
+      within.push_back(key);
+    }
+    if (within.empty()) return nullptr;
+    return std::make_unique<Partitioner>(std::move(within));
+  }
+
+  const char* Name() const override { return "PartitionerFactory"; }
+
+ private:
+  std::string first_above(const rocksdb::Slice& key) const {
+    const auto found = boundaries_->first_above(bytes(key));
+    return text({found.data(), found.size()});
+  }
+
+  rust::Box<FileBoundaries> boundaries_;
+};
+
 // An iterator's filter sees only the properties of a file, and those of an ingested file lack its current number.
 uint64_t identity(const rocksdb::TableProperties& properties) {
   return std::hash<std::string>{}(properties.db_session_id) ^ properties.orig_file_number;
@@ -140,6 +194,10 @@ uint64_t blob_bytes(const rocksdb_t& db, const rocksdb_column_family_handle_t& t
 
 void add_sample_collector(rocksdb_options_t& options) {
   options.rep.table_properties_collector_factories.push_back(std::make_shared<SampleCollectorFactory>());
+}
+
+void add_partitioner(rocksdb_options_t& options, rust::Box<FileBoundaries> boundaries) {
+  options.rep.sst_partitioner_factory = std::make_shared<PartitionerFactory>(std::move(boundaries));
 }
 
 FileList list_files(const rocksdb_t& db, const rocksdb_column_family_handle_t& table) {

@@ -12,6 +12,7 @@
 namespace kv {
 
 struct ExternalFile;
+struct FileBoundaries;
 struct FileList;
 struct FileProperties;
 struct TableFile;
@@ -28,6 +29,7 @@ void read_rows(const rocksdb_t& db, const rocksdb_column_family_handle_t& table,
 void add_blob_collector(rocksdb_options_t& options);
 uint64_t blob_bytes(const rocksdb_t& db, const rocksdb_column_family_handle_t& table, Bytes start, Bytes end);
 void add_sample_collector(rocksdb_options_t& options);
+void add_partitioner(rocksdb_options_t& options, rust::Box<FileBoundaries> boundaries);
 FileList list_files(const rocksdb_t& db, const rocksdb_column_family_handle_t& table);
 FileProperties file_properties(const rocksdb_t& db, const rocksdb_column_family_handle_t& table, const TableFile& file,
                                bool may_scan);

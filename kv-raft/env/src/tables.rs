@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 use rocksdb::{ColumnFamily, DB, Options};
 
+use crate::boundaries::FileBoundaries;
 pub use crate::bridge::ffi::{BlobFile, FileList, FileProperties, TableFile};
 use crate::bridge::{ffi, raw_db, raw_options, raw_table};
 
@@ -22,6 +23,11 @@ pub fn collect_blob_sizes(options: &mut Options) {
 /// Makes new SST files record a sample of their rows, for [`file_properties`].
 pub fn collect_samples(options: &mut Options) {
     ffi::add_sample_collector(raw_options(options));
+}
+
+/// Makes automatic compactions end their output files at these boundaries.
+pub fn partition_at(options: &mut Options, boundaries: &FileBoundaries) {
+    ffi::add_partitioner(raw_options(options), Box::new(boundaries.clone()));
 }
 
 /// Estimates the stored size of the blobs that the SST files refer to, from `start` up to, but excluding, `end`.

@@ -100,8 +100,10 @@ impl DataEngine {
         if self.0.flush_bytes.swap(bytes, Ordering::Relaxed) == bytes {
             return;
         }
-        for table in Table::ALL {
-            self.store().set_option(table, "max_bytes_for_level_base", &(bytes * BASE_LEVEL_FLUSHES).to_string());
+        let base_bytes = bytes * BASE_LEVEL_FLUSHES;
+        self.store().set_base_level_bytes(base_bytes);
+        for table in Table::ALL.into_iter().filter(|table| *table != Table::Latest) {
+            self.store().set_option(table, "max_bytes_for_level_base", &base_bytes.to_string());
         }
     }
 
@@ -143,7 +145,7 @@ impl Store {
         self.db().property_int_value_cf(self.table(table), property).ok().flatten().unwrap_or(0)
     }
 
-    fn lsm_levels(&self, table: Table) -> Vec<LevelStats> {
+    pub(super) fn lsm_levels(&self, table: Table) -> Vec<LevelStats> {
         let text = self.db().property_value_cf(self.table(table), properties::LEVELSTATS);
         text.ok().flatten().unwrap_or_default().lines().filter_map(parse_level).collect()
     }

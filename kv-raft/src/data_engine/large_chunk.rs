@@ -114,14 +114,13 @@ impl LocalReplicaState {
         let mut writes = BufferedWrites::default();
         writes.add(changed, Arc::clone(progress));
         let latest = in_key_order(&writes.latest);
-        let first = latest.first().expect("a large chunk has rows");
-        let mut run = SortedRun::begin(store, first.key(), Arc::clone(progress), None)?;
+        let mut run = SortedRun::begin(store, Arc::clone(progress), None)?;
         for row in &latest {
             let restored = row.row().map(|bytes| values.restore(store, row.key(), bytes)).transpose()?.flatten();
             run.replace(store, row.key(), restored.as_deref().or(row.row()))?;
             self.deletions.fetch_add(u64::from(row.row().is_none()), Ordering::Relaxed);
         }
-        run.append(store, &writes, &[])?;
+        run.defer_other_tables(&writes);
         if writes.membership {
             let row = rows::encode(&MembershipRow::from(progress.membership.as_ref()));
             run.defer(Table::Meta, keys::meta_membership(self.shard), Some(row));

@@ -11,6 +11,7 @@
 //!
 //! Not here: applying entries (`state_machine`); the Raft log (`log_store`).
 
+mod base_level;
 mod blobs;
 mod cache_stats;
 mod changes;
@@ -285,6 +286,7 @@ impl DataEngine {
         let reserved = self.0.extents.reserve_ahead(&self.0.store)?;
         self.0.store.flush()?;
         reserved();
+        self.0.store.note_engine_flush();
         let mut durable = BTreeMap::new();
         failpoint!("data.flushed");
         for (replica_state, progress) in replica_states.iter().zip(reached) {

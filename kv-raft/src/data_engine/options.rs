@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_env::FileBoundaries;
 use kv_memory::Account;
 use kv_proto::levels::NEWEST;
 use rocksdb::{
@@ -241,11 +242,20 @@ pub(super) fn urgent_threads(options: &DataOptions) -> u16 {
     options.background_threads.max(BACKGROUND_JOBS_MIN) + 1
 }
 
-/// The column families with their options; one block cache serves all.
-pub(crate) fn tables(options: &DataOptions, safepoints: &Arc<Safepoints>) -> Vec<ColumnFamilyDescriptor> {
+/// The column families with their options; one block cache serves all. `boundaries` apply to the `latest` table.
+pub(crate) fn tables(
+    options: &DataOptions,
+    safepoints: &Arc<Safepoints>,
+    boundaries: &FileBoundaries,
+) -> Vec<ColumnFamilyDescriptor> {
     let cache = Cache::new_lru_cache(options.cache_bytes - row_cache_bytes(options));
-    let describe =
-        |table: Table| ColumnFamilyDescriptor::new(table.name(), of_table(table, options, &cache, safepoints));
+    let describe = |table: Table| {
+        let mut out = of_table(table, options, &cache, safepoints);
+        if table == Table::Latest {
+            kv_env::tables::partition_at(&mut out, boundaries);
+        }
+        ColumnFamilyDescriptor::new(table.name(), out)
+    };
     Table::ALL.map(describe).into()
 }
 

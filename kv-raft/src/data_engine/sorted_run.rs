@@ -5,17 +5,26 @@
 //! The rows still come from the Raft log, and each replica decides for itself. A run is merely a large write batch: it
 //! is ingested atomically with its other rows and the applied log id, and after a crash the log is replayed.
 //!
+//! A client has several batches in flight, which may overtake each other. A run therefore holds its highest rows back
+//! in a reorder buffer, so that a late batch still finds its place.
+//!
+//! RocksDB puts a file into the bottom level only if no file there spans its keys. Compactions therefore end their
+//! output files after a load's last key. Otherwise one row behind the load, such as the marker of a restore, would keep
+//! all further files above the bottom level, and each would be compacted again.
+//!
 //! Invariants: the key range of a load's run has no rows in RocksDB, so none in the row cache either; all earlier writes
 //! are durable before a run is; a failure fails the engine.
 //!
-//! Not here: reads of a run's keys, which end the run (`write_buffer`); runs that replace rows (`large_chunk`).
+//! Not here: reads of a run's keys, which end the run (`write_buffer`); runs that replace rows (`large_chunk`);
+//! keeping compactions of level 0 away from the ingested files (`base_level`).
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use kv_env::FileBoundaries;
 use kv_proto::ids::ShardId;
 use rocksdb::{Options, SstFileWriter};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -50,15 +59,50 @@ pub struct IngestionStats {
 }
 
 /// The state that the runs of a node share.
-pub(super) struct IngestionCounters {
+pub(super) struct Ingestion {
     permits: Arc<Semaphore>,
     files: AtomicU64,
     bytes: AtomicU64,
+    /// For each shard with a recent load, the key after its last loaded key.
+    pub(super) load_ends: FileBoundaries,
 }
 
-impl Default for IngestionCounters {
+impl Default for Ingestion {
     fn default() -> Self {
-        Self { permits: Arc::new(Semaphore::new(RUNS_MAX)), files: AtomicU64::new(0), bytes: AtomicU64::new(0) }
+        let permits = Arc::new(Semaphore::new(RUNS_MAX));
+        Self { permits, files: AtomicU64::new(0), bytes: AtomicU64::new(0), load_ends: FileBoundaries::default() }
+    }
+}
+
+/// The keys that a run has in the `latest` table.
+#[derive(Clone, Default)]
+pub(super) struct RunKeys {
+    /// The first and the last key in the file.
+    written: Option<RangeInclusive<Bytes>>,
+    /// The reorder buffer: the rows that follow those in the file, in key order.
+    held: Arc<[LatestRow]>,
+}
+
+impl RunKeys {
+    /// Returns false if the run certainly has no row with this key.
+    pub(super) fn may_contain(&self, key: &[u8]) -> bool {
+        self.written.as_ref().is_some_and(|keys| *keys.start() <= key && *keys.end() >= key)
+            || self.held.binary_search_by_key(&key, LatestRow::key).is_ok()
+    }
+
+    /// Returns the key range that must be empty for the run to take rows from `first` to `last`, or `None` if the file
+    /// has passed `first`.
+    fn range_with(&self, first: &[u8], last: &[u8]) -> Option<Range<Bytes>> {
+        let start = match &self.written {
+            Some(written) => after(written.end()),
+            None => Bytes::copy_from_slice(self.held.first().map_or(first, |row| row.key().min(first))),
+        };
+        (start <= first).then(|| start..after(self.held.last().map_or(last, |row| row.key().max(last))))
+    }
+
+    fn note_written(&mut self, first: &[u8], last: &[u8]) {
+        let first = self.written.take().map_or_else(|| Bytes::copy_from_slice(first), |keys| keys.into_inner().0);
+        self.written = Some(first..=Bytes::copy_from_slice(last));
     }
 }
 
@@ -66,7 +110,7 @@ impl DataEngine {
     /// Returns what bulk loads have ingested.
     #[must_use]
     pub fn ingestion_stats(&self) -> IngestionStats {
-        let IngestionCounters { files, bytes, .. } = self.store().ingestion();
+        let Ingestion { files, bytes, .. } = self.store().ingestion();
         IngestionStats { files: files.load(Ordering::Relaxed), bytes: bytes.load(Ordering::Relaxed) }
     }
 }
@@ -85,7 +129,7 @@ pub(super) struct SortedRun {
     /// The rows of the `latest` table.
     file: OpenFile,
     directory: ScratchDir,
-    keys: RangeInclusive<Bytes>,
+    keys: RunKeys,
     /// The rows of the other tables. `None` deletes the row.
     pending: BTreeMap<Table, BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     pending_bytes: usize,
@@ -100,6 +144,7 @@ impl SortedRun {
     pub(super) fn take(
         run: &mut Option<Self>,
         store: &Store,
+        shard: ShardId,
         writes: &BufferedWrites,
         rows: &[&LatestRow],
         may_begin: bool,
@@ -109,30 +154,32 @@ impl SortedRun {
             return Ok(false);
         }
         if let Some((first, last)) = rows.first().zip(rows.last()) {
-            let start = run.as_ref().map_or_else(|| first.shared_key(), |run| after(run.keys.end()));
-            if start > first.key() || store.may_have_rows(Table::Latest, &start, &after(last.key()))? {
+            let keys = run.as_ref().map(Self::keys).unwrap_or_default();
+            let Some(range) = keys.range_with(first.key(), last.key()) else { return Ok(false) };
+            if store.may_have_rows(Table::Latest, &range.start, &range.end)? {
                 return Ok(false);
             }
             if run.is_none() {
                 let Ok(permit) = Arc::clone(&store.ingestion().permits).try_acquire_owned() else { return Ok(false) };
-                *run = Some(Self::begin(store, first.key(), Arc::clone(progress), Some(permit))?);
+                *run = Some(Self::begin(store, Arc::clone(progress), Some(permit))?);
+                store.note_load();
             }
+            store.ingestion().load_ends.set(shard.0, &range.end);
         }
         let Some(run) = run else { return Ok(false) };
         run.progress = Arc::clone(progress);
-        run.append(store, writes, rows).map(|()| true)
+        run.defer_other_tables(writes);
+        run.append(store, rows, held_bytes_max(store)).map(|()| true)
     }
 
     pub(super) fn begin(
         store: &Store,
-        first: &[u8],
         progress: Arc<Progress>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Self, DataError> {
         let directory = store.checked(ScratchDir::new(store, "run"))?;
         let file = open_file(store, &directory, Table::Latest)?;
-        let first = Bytes::copy_from_slice(first);
-        let keys = first.clone()..=first;
+        let keys = RunKeys::default();
         Ok(Self { file, directory, keys, pending: BTreeMap::new(), pending_bytes: 0, progress, permit })
     }
 
@@ -146,31 +193,42 @@ impl SortedRun {
         if copy.is_some() || store.large_header(key)?.is_some() {
             self.defer(Table::Headers, key.to_vec(), copy);
         }
-        self.keys = self.keys.start().clone()..=Bytes::copy_from_slice(key);
+        self.keys.note_written(key, key);
         Ok(())
     }
 
-    /// Appends `rows`, whose keys are new, and the rows of `writes` for the other tables.
-    pub(super) fn append(
-        &mut self,
-        store: &Store,
-        writes: &BufferedWrites,
-        rows: &[&LatestRow],
-    ) -> Result<(), DataError> {
-        for (key, row) in rows.iter().filter_map(|row| Some((row.key(), row.row()?))) {
+    /// Adds `rows`, whose keys are not in RocksDB, to the reorder buffer, and moves its excess to the file.
+    fn append(&mut self, store: &Store, rows: &[&LatestRow], held_bytes_max: usize) -> Result<(), DataError> {
+        let earlier = Arc::clone(&self.keys.held);
+        let mut merged: Vec<_> = rows.iter().copied().chain(earlier.iter()).collect();
+        // The sort is stable, so of two rows with one key the newer one stays.
+        merged.sort_by_key(|row| row.key());
+        merged.dedup();
+        let mut held_bytes = 0;
+        let last_written = merged.iter().rposition(|row| {
+            held_bytes += PENDING_ROW_OVERHEAD + row.bytes();
+            held_bytes > held_bytes_max
+        });
+        let (written, held) = merged.split_at(last_written.map_or(0, |position| position + 1));
+        for (key, row) in written.iter().filter_map(|row| Some((row.key(), row.row()?))) {
             store.checked(self.file.with_dependent_mut(|_, file| file.put(key, row)))?;
             if let Some(copy) = store.header_copy(row)? {
                 self.defer(Table::Headers, key.to_vec(), Some(copy));
             }
         }
-        if let Some(last) = rows.last() {
-            self.keys = self.keys.start().clone()..=Bytes::copy_from_slice(last.key());
+        if let Some((first, last)) = written.first().zip(written.last()) {
+            self.keys.note_written(first.key(), last.key());
         }
+        self.keys.held = held.iter().copied().cloned().collect();
+        Ok(())
+    }
+
+    /// Keeps the rows that `writes` has for the tables other than `latest`.
+    pub(super) fn defer_other_tables(&mut self, writes: &BufferedWrites) {
         writes.once.iter().for_each(|(table, key, row)| self.defer(*table, key.clone(), row.clone()));
         for (client, row) in &writes.sessions {
             self.defer(Table::Meta, keys::meta_session(self.progress.journal.id(), *client), row.clone());
         }
-        Ok(())
     }
 
     pub(super) fn defer(&mut self, table: Table, key: Vec<u8>, row: Option<Vec<u8>>) {
@@ -178,8 +236,7 @@ impl SortedRun {
         self.pending.entry(table).or_default().insert(key, row);
     }
 
-    /// Returns the first and the last key of the `latest` table.
-    pub(super) fn keys(&self) -> RangeInclusive<Bytes> {
+    pub(super) fn keys(&self) -> RunKeys {
         self.keys.clone()
     }
 
@@ -191,6 +248,7 @@ impl SortedRun {
 
     /// Adds the run to RocksDB, durably. Blocking, for several disk syncs.
     pub(super) fn ingest(mut self, store: &Store, shard: ShardId) -> Result<(), DataError> {
+        self.append(store, &[], 0)?;
         self.defer(Table::Meta, keys::meta_applied(shard), Some(rows::encode(&self.progress.applied_row())));
         store.checked(self.file.with_dependent_mut(|_, file| file.finish()))?;
         let mut files = vec![(Table::Latest, self.directory.file(Table::Latest as u32))];
@@ -211,6 +269,7 @@ impl SortedRun {
         if self.permit.is_none() {
             return Ok(());
         }
+        store.note_load();
         #[cfg(feature = "sim")]
         crate::simulated::count("ingested_files");
         store.ingestion().files.fetch_add(1, Ordering::Relaxed);
@@ -225,6 +284,12 @@ fn open_file(store: &Store, directory: &ScratchDir, table: Table) -> Result<Open
     let file = OpenFile::new(options, |options| SstFileWriter::create(options));
     store.checked(file.borrow_dependent().open(directory.file(table as u32)))?;
     Ok(file)
+}
+
+/// Returns the size of a run's reorder buffer. A run needs no write batch, so the runs share that part of the budget.
+fn held_bytes_max(store: &Store) -> usize {
+    let runs = RUNS_MAX - store.ingestion().permits.available_permits();
+    store.write_buffer().drain_bytes() / runs.max(1)
 }
 
 fn pending_bytes(key: &[u8], row: Option<&[u8]>) -> usize {

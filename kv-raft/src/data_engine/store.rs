@@ -14,10 +14,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kv_env::{DAMAGED_HEADER, DAMAGED_RECORD, Environment};
 use kv_memory::Account;
+use parking_lot::Mutex;
 use rocksdb::{
     ColumnFamily, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
 
+use super::base_level::BaseLevel;
 use super::blobs::Separation;
 use super::changes::buffer::ChangeBufferBudget;
 use super::error::{DataError, OpenError, check_readable, denial_in};
@@ -27,7 +29,7 @@ use super::levels::Levels;
 use super::mvcc::gc::Safepoints;
 use super::options::{self, DataOptions, Table};
 use super::row_cache::RowCache;
-use super::sorted_run::IngestionCounters;
+use super::sorted_run::Ingestion;
 use super::write_buffer::WriteBufferBudget;
 use crate::failure::Failure;
 use crate::storage::Storage;
@@ -52,7 +54,8 @@ pub(crate) struct Store {
     change_buffer_budget: Arc<ChangeBufferBudget>,
     levels: Levels,
     separation: Separation,
-    ingestion: IngestionCounters,
+    ingestion: Ingestion,
+    base_level: Mutex<BaseLevel>,
     flushed_sequence: AtomicU64,
 }
 
@@ -95,7 +98,8 @@ impl Store {
         // Read the manifest's name first: RocksDB may start a new manifest before it notices missing files.
         let manifest = manifest_name(&environment, dir).unwrap_or_default();
         options::start_threads(options).map_err(io)?;
-        let db = DB::open_cf_descriptors(&database, dir, options::tables(options, safepoints))
+        let ingestion = Ingestion::default();
+        let db = DB::open_cf_descriptors(&database, dir, options::tables(options, safepoints, &ingestion.load_ends))
             .map_err(|error| opening(dir, &error).in_manifest(&manifest))?;
         let rows = RowCache::new(options::row_cache_bytes(options));
         let write_buffer = WriteBufferBudget::new(options::replica_buffers_bytes(options));
@@ -113,7 +117,8 @@ impl Store {
             change_buffer_budget,
             levels,
             separation: Separation::new(storage),
-            ingestion: IngestionCounters::default(),
+            ingestion,
+            base_level: Mutex::default(),
         };
         let format = store.check_format()?;
         store.check_level()?;
@@ -255,8 +260,12 @@ impl Store {
         &self.separation
     }
 
-    pub(super) fn ingestion(&self) -> &IngestionCounters {
+    pub(super) fn ingestion(&self) -> &Ingestion {
         &self.ingestion
+    }
+
+    pub(super) fn base_level(&self) -> &Mutex<BaseLevel> {
+        &self.base_level
     }
 
     /// Returns the memory budget of the write buffers.

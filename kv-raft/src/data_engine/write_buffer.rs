@@ -16,7 +16,6 @@
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{Hash, Hasher};
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -30,7 +29,7 @@ use super::error::DataError;
 use super::options::Table;
 use super::replica_state::{LocalReplicaState, Progress};
 use super::rows::VersionHeader;
-use super::sorted_run::SortedRun;
+use super::sorted_run::{RunKeys, SortedRun};
 use super::store::Store;
 use super::{keys, rows};
 use crate::command::{LEASED, Lifetime};
@@ -254,8 +253,8 @@ pub(crate) struct WriteBuffer {
 struct Rows {
     gathering: BufferedWrites,
     writing: Option<Arc<BufferedWrites>>,
-    /// The first and last key of the unfinished sorted run.
-    run_keys: Option<RangeInclusive<Bytes>>,
+    /// The keys of the unfinished sorted run.
+    run_keys: Option<RunKeys>,
     /// The number of drains started.
     begun: u64,
     /// The row count of the last batch. The next batch reserves as many, to avoid rehashing.
@@ -301,7 +300,7 @@ impl WriteBufferGuard<'_> {
         let Rows { gathering, writing, run_keys, .. } = &*self.0;
         match (gathering.latest.get(key).or_else(|| writing.as_ref()?.latest.get(key)), run_keys) {
             (Some(row), _) => Buffered::Row(row.shared_row()),
-            (None, Some(keys)) if *keys.start() <= key && *keys.end() >= key => Buffered::InSortedRun,
+            (None, Some(keys)) if keys.may_contain(key) => Buffered::InSortedRun,
             (None, _) => Buffered::Absent,
         }
     }
@@ -385,17 +384,17 @@ impl LocalReplicaState {
             let rows = in_key_order(&writing.latest);
             // A run that is ingested at once would be a small file.
             let may_begin_run = drain == Drain::Memory;
-            if !SortedRun::take(&mut run, store, &writing, &rows, may_begin_run)? {
+            if !SortedRun::take(&mut run, store, self.shard, &writing, &rows, may_begin_run)? {
                 self.finish_run(store, &mut run)?;
                 self.write_batch(store, &writing, rows)?;
             }
             let mut buffered = self.write_buffer.rows.write();
-            buffered.run_keys = run.as_ref().map(SortedRun::keys);
+            let earlier_keys = std::mem::replace(&mut buffered.run_keys, run.as_ref().map(SortedRun::keys));
             let written = buffered.writing.take();
             drop(buffered);
             store.write_buffer().changed(writing.bytes, 0);
             // Free the rows outside the lock.
-            drop((written, writing));
+            drop((written, writing, earlier_keys));
         }
         if drain == Drain::Completely || run.as_ref().is_some_and(|run| run.is_full(store)) {
             self.finish_run(store, &mut run)?;
@@ -407,7 +406,9 @@ impl LocalReplicaState {
     fn finish_run(&self, store: &Store, run: &mut Option<SortedRun>) -> Result<(), DataError> {
         if let Some(run) = run.take() {
             run.ingest(store, self.shard)?;
-            self.write_buffer.rows.write().run_keys = None;
+            let keys = self.write_buffer.rows.write().run_keys.take();
+            // Free the rows outside the lock.
+            drop(keys);
         }
         Ok(())
     }

@@ -53,11 +53,88 @@ async fn a_sorted_load_becomes_one_encrypted_file_in_the_bottom_level() {
     assert!(!reveals(dir.path(), &value(20)[..32]));
     assert_eq!(engine.flush().await.unwrap()[&SHARD], log_id(10));
     assert!(!reveals(dir.path(), &value(20)[..32]) && !reveals(dir.path(), &key(20)));
-    let files = engine.store().raw_db().live_files().unwrap();
-    let latest = files.iter().filter(|file| file.column_family_name == "latest");
-    assert_eq!(latest.map(|file| (file.level, file.num_entries)).collect::<Vec<_>>(), [(6, 200)]);
+    assert_eq!(latest_files(&engine), [(6, 200)]);
     assert_eq!(engine.ingestion_stats().files, 1);
     assert_eq!(engine.checksum(SHARD).unwrap().1, checksums(&entries, HOUR).await[10]);
+}
+
+/// Returns the level and the number of rows of each file of the `latest` table, from the top down and in key order.
+fn latest_files(engine: &DataEngine) -> Vec<(i32, u64)> {
+    let mut files = engine.store().raw_db().live_files().unwrap();
+    files.retain(|file| file.column_family_name == "latest");
+    files.sort_by_key(|file| (file.level, file.start_key.clone()));
+    files.iter().map(|file| (file.level, file.num_entries)).collect()
+}
+
+fn wait_for_compactions(engine: &DataEngine) {
+    engine.store().raw_db().wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
+}
+
+#[tokio::test]
+async fn batches_that_overtake_each_other_still_become_one_file() {
+    // With a retention, each put first looks its key up.
+    for retention in [Duration::ZERO, HOUR] {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, mut machine) = newest_replica(dir.path(), retention);
+        // The load is several times as large as the reorder buffer.
+        let entries: Vec<_> = (0..48).map(|at| load(at + 1, at / 3 * 3 + 2 - at % 3)).collect();
+        for entry in &entries {
+            apply_and_spill(&engine, &mut machine, entry).await;
+        }
+        engine.flush().await.unwrap();
+        assert_eq!(latest_files(&engine), [(6, 48 * KEYS_PER_ENTRY)]);
+        assert_eq!(engine.checksum(SHARD).unwrap().1, checksums(&entries, retention).await[48]);
+    }
+}
+
+#[tokio::test]
+async fn a_compaction_leaves_room_in_the_bottom_level_for_the_rest_of_a_load() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = newest_replica(dir.path(), Duration::ZERO);
+    apply_and_spill(&engine, &mut machine, &load(1, 1)).await;
+    // Eight flushes with a row on each side of the load start a compaction into the bottom level.
+    let filler = value(0);
+    let rows = [put(b"before", &filler), put(b"marker", &filler)];
+    for index in 2..10 {
+        apply(&mut machine, &[batch(index, Timestamp::from_millis(index), &rows)]).await;
+        engine.flush().await.unwrap();
+    }
+    wait_for_compactions(&engine);
+    apply_and_spill(&engine, &mut machine, &load(10, 2)).await;
+    engine.flush().await.unwrap();
+    assert_eq!(latest_files(&engine), [(6, 1 + KEYS_PER_ENTRY), (6, KEYS_PER_ENTRY), (6, 1)]);
+}
+
+#[tokio::test]
+async fn rows_on_both_sides_of_a_load_do_not_cause_a_rewrite_of_its_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = newest_replica(dir.path(), Duration::ZERO);
+    for index in 1..=450 {
+        apply_and_spill(&engine, &mut machine, &load(index, index)).await;
+    }
+    engine.flush().await.unwrap();
+    let names = || engine.store().raw_db().live_files().unwrap().into_iter().filter(|file| file.level == 6);
+    let names = || names().filter(|file| file.column_family_name == "latest").map(|file| file.name);
+    let ingested: Vec<_> = names().collect();
+    let levels = || latest_files(&engine).into_iter().map(|(level, _)| level).collect::<Vec<_>>();
+
+    // RocksDB would merge a much smaller level 0 within itself.
+    let others: Vec<_> = (0..100).map(|n| ([b"before".as_slice(), &key(n)].concat(), value(n * 50))).collect();
+    let rows: Vec<_> = others.iter().map(|(key, value)| put(key, value)).chain([put(b"marker", b"")]).collect();
+    for index in (451..).step_by(2).take(8) {
+        apply_and_spill(&engine, &mut machine, &load(index, index)).await;
+        apply(&mut machine, &[batch(index + 1, Timestamp::from_millis(index + 1), &rows)]).await;
+        engine.flush().await.unwrap();
+    }
+    wait_for_compactions(&engine);
+    assert_eq!(levels()[..3], [5, 5, 6], "level 0 is compacted into one file on each side");
+
+    for _ in 0..3 {
+        engine.flush().await.unwrap();
+    }
+    wait_for_compactions(&engine);
+    assert_eq!(levels()[0], 6, "the additional level is not kept after the load");
+    assert!(!ingested.is_empty() && ingested.iter().all(|file| names().any(|name| name == *file)));
 }
 
 #[tokio::test]
