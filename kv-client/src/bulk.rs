@@ -232,6 +232,9 @@ async fn write_batches<T>(
         let sent: Vec<_> = waiting.drain(..count).collect();
         let batch = sent.iter().fold(keyspace.batch(), |batch, (_, write)| add(batch, write));
         let batch = batch.spread().ingesting(turn.is_some()).timeout(permit.timeout);
+        if let Some(turn) = turn.as_mut().filter(|_| waiting.is_empty()) {
+            turn.pass_on();
+        }
         let began = Instant::now();
         let parts = as_maintenance(send_parts(batch)).await;
         // The batch fits into one request, so the writes of one key are in one part and stay in order.

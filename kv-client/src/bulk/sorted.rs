@@ -1,19 +1,22 @@
 //! Fills an empty key range in key order, so that replicas build sorted files and ingest them, instead of passing each
 //! row through RocksDB's memtable and compactions.
 //!
-//! Replicas ingest only batches that arrive in ascending order, so the groups of a [`SortedWriter`] take turns. A group
-//! gives its turn up, and is written like any other, if its values are large or if round trips take most of the time,
-//! as on slow disks or over a long distance.
+//! Replicas ingest only batches that arrive in nearly ascending order, so the groups of a [`SortedWriter`] take turns.
+//! A group passes the turn on when it sends its last batch, and a sliding window bounds how far later groups can
+//! overtake it. A group gives its turn up, and is written like any other, if its values are large or if round trips
+//! take most of the time, as on slow disks or over a long distance.
 //!
-//! Invariants: a batch asks for ingestion only while no other such batch of its writer is in flight. Keys that are out
-//! of order or that exist cost only speed.
+//! Invariants: the batches that ask for ingestion are first sent in key order, and those in flight belong to at most
+//! [`GROUPS_IN_FLIGHT_MAX`] consecutive groups. Keys that are out of order or that exist cost only speed.
 //!
 //! Not here: sorting (the callers); dividing a group into batches (`bulk`).
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::unconstrained;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::limiter::Limiter;
 use super::{GROUP_FULL_BYTES, GROUP_WRITES_MAX, GroupReport, write_batches};
@@ -23,7 +26,11 @@ use crate::requests::Batch;
 /// Replicas store rows of this size in blob files, and do not ingest them.
 const LARGE_ROW_BYTES: u64 = 8 << 10;
 
-/// With a shorter round trip, one full batch at a time is fast enough, however much of its latency is waiting.
+/// One group is sent while another is replicated and a third is applied. The reorder buffer of a replica holds the two
+/// that may overtake the first.
+const GROUPS_IN_FLIGHT_MAX: usize = 3;
+
+/// With a shorter round trip, a few full batches at a time are fast enough, however much of their latency is waiting.
 const LONG_ROUND_TRIP_MIN: Duration = Duration::from_millis(10);
 
 /// Groups stop taking turns after this many large batches in a row that mostly waited for their round trip.
@@ -40,15 +47,14 @@ pub fn is_worth_sorting(entries: u64, bytes: u64) -> bool {
 pub struct SortedWriter {
     limiter: Limiter,
     keyspace: Keyspace,
-    /// Held by the group whose turn it is. The lock is fair, so groups get it in the order in which they asked.
-    latencies: Mutex<Latencies>,
+    turns: Turns,
 }
 
 impl SortedWriter {
     /// Creates a writer whose requests share the limiter's window.
     #[must_use]
     pub fn new(limiter: Limiter, keyspace: Keyspace) -> Self {
-        Self { limiter, keyspace, latencies: Mutex::default() }
+        Self { limiter, keyspace, turns: Turns::default() }
     }
 
     /// Like [`Limiter::write_all`]. Keep several groups in progress: they are sent in the order of their first poll.
@@ -59,29 +65,60 @@ impl SortedWriter {
         add: impl Fn(Batch, &T) -> Batch,
     ) -> GroupReport {
         let bytes = writes.iter().map(&size).sum::<usize>() as u64;
-        // A task that yields before it has queued could be overtaken.
-        let (sender, latencies) = self.limiter.sender_after(unconstrained(self.latencies.lock())).await;
-        let turn = Turn { limiter: &self.limiter, latencies }.if_useful();
-        let turn = turn.filter(|_| is_worth_sorting(writes.len() as u64, bytes));
+        let (sender, turn) = self.limiter.sender_after(self.turns.next(&self.limiter)).await;
+        let turn = turn.if_useful().filter(|_| is_worth_sorting(writes.len() as u64, bytes));
         write_batches(&sender, &self.keyspace, writes, size, add, turn).await
     }
 }
 
-/// A group's right to send batches that ask for ingestion. The next group waits until it is dropped.
+/// The order in which the groups of one writer are sent.
+#[derive(Debug, Default)]
+struct Turns {
+    /// A token for each of the latest groups, oldest first, which is cancelled when the group ends. The group whose
+    /// turn it is holds the lock. The lock is fair, so groups get it in the order in which they asked.
+    recent: Mutex<VecDeque<CancellationToken>>,
+    latencies: parking_lot::Mutex<Latencies>,
+}
+
+impl Turns {
+    /// Waits until all earlier groups are sent, and the window has moved past the oldest of them.
+    async fn next<'a>(&'a self, limiter: &'a Limiter) -> Turn<'a> {
+        // A task that yields before it has queued could be overtaken.
+        let mut recent = unconstrained(self.recent.lock()).await;
+        if let Some(oldest) = recent.front().filter(|_| recent.len() == GROUPS_IN_FLIGHT_MAX) {
+            oldest.cancelled().await;
+            recent.pop_front();
+        }
+        let ended = CancellationToken::new();
+        recent.push_back(ended.clone());
+        Turn { limiter, latencies: &self.latencies, lock: Some(recent), _in_flight: ended.drop_guard() }
+    }
+}
+
+/// A group's right to send batches that ask for ingestion. The group counts as in flight until this is dropped.
 pub(super) struct Turn<'a> {
     limiter: &'a Limiter,
-    latencies: MutexGuard<'a, Latencies>,
+    latencies: &'a parking_lot::Mutex<Latencies>,
+    lock: Option<MutexGuard<'a, VecDeque<CancellationToken>>>,
+    _in_flight: DropGuard,
 }
 
 impl Turn<'_> {
-    /// Records an applied batch. Returns the turn unless concurrent batches would be faster.
-    pub(super) fn after_batch(mut self, writes: usize, bytes: usize, latency: Duration) -> Option<Self> {
-        self.latencies.on_batch(writes, bytes, latency, self.limiter.window().base());
+    /// Lets the next group begin. Call it when this group sends its last batch.
+    pub(super) fn pass_on(&mut self) {
+        self.lock = None;
+    }
+
+    /// Records an applied batch. Returns the turn unless unordered batches would be faster.
+    pub(super) fn after_batch(self, writes: usize, bytes: usize, latency: Duration) -> Option<Self> {
+        let base = self.limiter.window().base();
+        self.latencies.lock().on_batch(writes, bytes, latency, base);
         self.if_useful()
     }
 
     fn if_useful(self) -> Option<Self> {
-        let is_slow = self.latencies.is_mostly_waiting() || self.limiter.window().has_long_fixed_latency();
+        let is_mostly_waiting = self.latencies.lock().is_mostly_waiting();
+        let is_slow = is_mostly_waiting || self.limiter.window().has_long_fixed_latency();
         (!is_slow).then_some(self)
     }
 }
