@@ -137,9 +137,19 @@ require_free_ports() {
     done
 }
 
+# Prints one node's share of the cores, within a container's CPU limit.
+cores_per_node() {
+    local usable="$CORES" quota period nodes
+    if read -r quota period 2>/dev/null </sys/fs/cgroup/cpu.max && [[ "$quota" != max ]]; then
+        usable=$((quota / period < usable ? quota / period : usable))
+    fi
+    nodes="$(member_nodes | wc -l)"
+    printf '%d' "$((nodes > 0 && usable > nodes ? usable / nodes : 1))"
+}
+
 # Starts node N with the arguments that `prepare` saved.
 launch() {
-    local dir pid arguments redis cluster etcd='' budget=512MiB
+    local dir pid arguments redis cluster threads etcd='' budget=512MiB
     dir="$(node_dir "$1")"
     require_free_ports "$1"
     mapfile -t arguments <"$dir/arguments"
@@ -151,11 +161,14 @@ launch() {
     fi
     printf '%s' "$redis" >"$dir/redis"
     printf '%s' "$etcd" >"$dir/etcd"
-    # The nodes share this machine, so their budget is fixed. The variable must not override a configuration file.
+    # The nodes share this machine's memory and cores. The variables must not override a configuration file.
+    threads="$(cores_per_node)"
+    if grep -Eqs '^[^#=]*worker_threads' -- "${KV_CONFIG:-}"; then threads=; fi
     if grep -Eqs '^[^#=]*memory_budget' -- "${KV_CONFIG:-}"; then budget=; fi
     # Use variables rather than flags, since older builds ignore them. The node must not inherit this script's lock.
     KV_REDIS_LISTEN="$redis" KV_REDIS_CLUSTER_LISTEN="$cluster" KV_MEMORY_BUDGET="${KV_MEMORY_BUDGET:-$budget}" \
-        KV_ETCD_LISTEN="$etcd" setsid "$NODE_BINARY" "${arguments[@]}" >>"$dir/log" 2>&1 </dev/null 9>&- &
+        KV_WORKER_THREADS="${KV_WORKER_THREADS:-$threads}" KV_ETCD_LISTEN="$etcd" \
+        setsid "$NODE_BINARY" "${arguments[@]}" >>"$dir/log" 2>&1 </dev/null 9>&- &
     pid=$!
     disown "$pid"
     printf '%d\n' "$pid" >"$dir/pid"

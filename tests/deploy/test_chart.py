@@ -128,8 +128,8 @@ class Chart(unittest.TestCase):
     def test_quantities_and_explicit_resources(self) -> None:
         for values, (requests, limits, flag) in {
             "{cpu: 500m, memory: {budget: 1.5Gi}}": ("500m 2176Mi", {"memory": "2176Mi"}, "--memory-budget=1536MiB"),
-            "{cpu: 4500m, memory: {headroom: 1G}}": ("4500m 2233Mi", {"memory": "2233Mi"}, "--worker-threads=2"),
-            "resources: {requests: {cpu: 8, memory: 4G}}": ("8 4G", {"memory": "4G"}, "--worker-threads=4"),
+            "{cpu: 4500m, memory: {headroom: 1G}}": ("4500m 2233Mi", {"memory": "2233Mi"}, "--worker-threads=4"),
+            "resources: {requests: {cpu: 8, memory: 4G}}": ("8 4G", {"memory": "4G"}, "--worker-threads=8"),
             "resources: {limits: {cpu: 500m, memory: 1.3Gi}}": (
                 "500m 1.3Gi",
                 {"cpu": "500m", "memory": "1.3Gi"},
@@ -174,7 +174,8 @@ class Chart(unittest.TestCase):
         (container,) = template("memory.budget=8Gi,cpu=8")["containers"]
         memory = {"memory": "10496Mi"}
         self.assertEqual(container["resources"], {"requests": memory | {"cpu": "8"}, "limits": memory})
-        self.assertLessEqual({"--memory-budget=8GiB", "--worker-threads=4"}, set(container["args"]))
+        flags = {"--memory-budget=8GiB", "--worker-threads=8", "--default-shards=3"}
+        self.assertLessEqual(flags, set(container["args"]))
         self.assertEqual(template("replicas=5"), template("replicas=3"))
 
     def test_two_releases_share_no_object_and_no_label(self) -> None:

@@ -65,6 +65,16 @@ def until(attempt: Callable[[], object]) -> None:
             time.sleep(0.1)
 
 
+def cores() -> int:
+    """The cores that this process may use, within a container's CPU limit."""
+    allowed = len(os.sched_getaffinity(0))
+    try:
+        quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text().split())
+    except (OSError, ValueError):
+        return allowed
+    return min(allowed, quota // period)
+
+
 @dataclass
 class Node:
     """One kv-node."""
@@ -79,8 +89,9 @@ class Node:
     program: str = "kv-node"
 
     def __post_init__(self) -> None:
-        """Pins the budget unless a flag sets it, so that results do not depend on the machine."""
+        """Nodes share the machine, so each gets a fixed budget and half of the cores, unless flags set them."""
         self.env.setdefault("KV_MEMORY_BUDGET", "512MiB")
+        self.env.setdefault("KV_WORKER_THREADS", str(max(1, cores() // 2)))
         self.env |= COVERAGE
 
     def start(self) -> None:

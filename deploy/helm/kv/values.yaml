@@ -23,7 +23,7 @@ admissionPolicy: auto
 # An existing Secret with the output of `kvctl cluster-secret` under the key `secret`. Default: the StatefulSet's name.
 clusterSecretName: ""
 
-# The CPU request in cores, such as 2 or 500m. Half of them get worker threads.
+# The CPU request in cores, such as 2 or 500m. Each core gets a worker thread.
 cpu: 1
 memory:
   # Such as 512Mi or 1.5Gi. The container's request and limit are the budget, plus 25%, plus the headroom.

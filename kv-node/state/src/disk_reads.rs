@@ -28,8 +28,8 @@ use crate::work::{ReadKind, Turn, WorkQueue};
 /// The most gets in a batch, and so the most that one unexpectedly slow read delays.
 const BATCH_GETS_MAX: usize = 16;
 
-/// The time that a batch may take, divided by the node's async threads. Within it, the turns allow 64,000
-/// gets per second and async thread, so that batching does not limit the throughput of a larger machine.
+/// The time that a batch may take, divided by the node's `sizing_threads`. Within it, the turns allow 64,000
+/// gets per second for each of those threads, so that batching does not limit the throughput of a larger machine.
 const BATCH_TIME: Duration = Duration::from_millis(2);
 
 /// What a disk read needs before it starts.
@@ -64,15 +64,14 @@ struct Queued<Get, Found> {
 }
 
 impl<Get: Send + 'static, Found: Send + 'static> DiskReads<Get, Found> {
-    pub(crate) fn new(read: fn(&[Get]) -> Vec<Found>, async_threads: usize, memory: Account) -> Self {
+    pub(crate) fn new(read: fn(&[Get]) -> Vec<Found>, sizing_threads: usize, memory: Account) -> Self {
         Self {
-            // By default, the async threads take half of the CPUs.
-            work: WorkQueue::new(async_threads),
+            work: WorkQueue::new(sizing_threads),
             memory,
             queue: Mutex::default(),
             queued: Notify::new(),
             read,
-            batch_time: BATCH_TIME / u32::try_from(async_threads).unwrap_or(u32::MAX).max(1),
+            batch_time: BATCH_TIME / u32::try_from(sizing_threads).unwrap_or(u32::MAX).max(1),
             batch_limit: AtomicUsize::new(1),
         }
     }

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::servers::node::binary;
+use crate::servers::node::{binary, worker_threads};
 
 /// A running memory node, which is killed when it is dropped.
 pub struct DevNode {
@@ -32,6 +32,7 @@ impl DevNode {
     pub fn command() -> Result<Command> {
         let mut command = Command::new(binary("kv-node")?);
         command.envs(["KV_LISTEN", "KV_HTTP_LISTEN", "KV_REDIS_LISTEN"].map(|name| (name, "127.0.0.1:0")));
+        command.env("KV_WORKER_THREADS", worker_threads().to_string());
         command.arg("--dev").env("KV_MEMORY_BUDGET", "512MiB").stdin(Stdio::null()).kill_on_drop(true);
         Ok(command)
     }

@@ -28,6 +28,11 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit from the start of the process until its first response.
 const START_TIMEOUT: Duration = kv_tier::HANG_TIMEOUT;
 
+/// Returns the worker threads of a node that shares this machine with other nodes and their clients: half of the cores.
+pub(super) fn worker_threads() -> usize {
+    std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
+}
+
 /// A kv-node process, and the configuration with which it is restarted.
 #[derive(Debug)]
 pub struct NodeProcess {
@@ -79,8 +84,10 @@ impl NodeProcess {
         ];
         lines.extend(self.advertised.iter().map(|address| format!("advertise = {address:?}")));
         // Nodes share the machine, and results must not depend on its memory.
-        if !settings.iter().any(|line| line.trim_start().starts_with("memory_budget")) {
-            lines.push("memory_budget = \"512MiB\"".to_owned());
+        for (name, value) in [("memory_budget", "\"512MiB\""), ("worker_threads", &worker_threads().to_string())] {
+            if !settings.iter().any(|line| line.trim_start().starts_with(name)) {
+                lines.push(format!("{name} = {value}"));
+            }
         }
         lines.extend_from_slice(settings);
         Ok(fs::write(self.directory.join("node.toml"), lines.join("\n") + "\n")?)

@@ -194,6 +194,10 @@ async fn the_quick_start_of_the_readme_works() -> Result<()> {
         local.expect_state(node, "running").await?;
     }
 
+    let threads = (std::thread::available_parallelism()?.get() / 3).max(1);
+    let log = local.succeeds(&["logs", "1"]).await?.stdout;
+    ensure!(log.contains(&format!(" worker_threads={threads} ")), "the nodes do not divide the cores: {log}");
+
     // A second `up` changes nothing.
     let pids: Vec<u32> = (1..=3).map(|node| local.pid(node)).collect::<Result<_>>()?;
     let again = local.succeeds(&["up"]).await?;

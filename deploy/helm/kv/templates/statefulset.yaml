@@ -136,7 +136,12 @@ spec:
             - --memory-budget={{ include "kv.mebibytes" .Values.memory.budget }}MiB
             {{- end }}
             {{- if not (hasKey $settings "worker_threads") }}
-            - --worker-threads={{ max 1 (div (include "kv.quantity" $resources.requests.cpu | floor) 2) }}
+            {{- $cores := max 1 (include "kv.quantity" $resources.requests.cpu | floor) }}
+            - --worker-threads={{ $cores }}
+            {{- /* As many shards as nodes with these cores have by default. */}}
+            {{- if and (gt $cores 1) (not (hasKey $settings "default_shards")) }}
+            - --default-shards={{ max 1 (div (mul (div $cores 2) (min 3 .Values.replicas)) 4) }}
+            {{- end }}
             {{- end }}
             {{- range $key, $text := $settings }}
             - {{ printf "--%s=%s" (replace "_" "-" $key) $text | quote }}

@@ -63,32 +63,33 @@ impl Config {
         Memory::of(self, self.memory_budget())
     }
 
-    /// Returns the effective number of worker threads. The default leaves half of the cores to the log writer, flushes,
-    /// compactions and disk reads, which have their own threads. Fewer workers also lower the overhead per task.
+    /// Returns the effective number of worker threads: by default one per core, within a container's CPU limit.
     #[must_use]
     pub fn worker_threads(&self) -> usize {
-        if self.worker_threads == 0 {
-            let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-            (cores / 2).max(1)
-        } else {
-            self.worker_threads as usize
-        }
+        if self.worker_threads == 0 { cores() } else { self.worker_threads as usize }
     }
 
-    /// Returns the number of threads for flushes and compactions: one per worker thread, if the budget allows.
+    /// Returns the thread count from which the other thread pools and the default shard count follow. By default it is
+    /// half of the cores, because compactions and scans must leave CPU time to requests.
+    #[must_use]
+    pub fn sizing_threads(&self) -> usize {
+        if self.worker_threads == 0 { (cores() / 2).max(1) } else { self.worker_threads as usize }
+    }
+
+    /// Returns the number of threads for flushes and compactions: [`Self::sizing_threads`], if the budget allows.
     pub fn background_threads(&self) -> u16 {
-        let threads = (self.memory_budget() / BUDGET_BYTES_PER_BACKGROUND_THREAD).min(self.worker_threads() as u64);
+        let threads = (self.memory_budget() / BUDGET_BYTES_PER_BACKGROUND_THREAD).min(self.sizing_threads() as u64);
         u16::try_from(threads).unwrap_or(u16::MAX).clamp(BACKGROUND_THREADS_MIN, BACKGROUND_THREADS_MAX)
     }
 
     /// Returns the effective default shard count of a hash keyspace. It is small, because larger batches are cheaper
-    /// (`docs/adr/0018`), but sufficient to use all worker threads of the bootstrap nodes.
+    /// (`docs/adr/0018`), but sufficient to use the threads of all bootstrap nodes.
     #[must_use]
     pub fn default_shards(&self) -> u32 {
         if self.default_shards != 0 {
             return self.default_shards;
         }
-        let threads = u32::try_from(self.worker_threads()).unwrap_or(u32::MAX).saturating_mul(self.bootstrap_nodes());
+        let threads = u32::try_from(self.sizing_threads()).unwrap_or(u32::MAX).saturating_mul(self.bootstrap_nodes());
         (threads / THREADS_PER_SHARD).clamp(1, KEYSPACE_SHARDS_MAX)
     }
 
@@ -103,6 +104,10 @@ impl Config {
         let named = u32::try_from(self.join.len()).unwrap_or(u32::MAX);
         if self.bootstrap_nodes == 0 { named.max(1) } else { self.bootstrap_nodes }
     }
+}
+
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
 }
 
 #[cfg(test)]

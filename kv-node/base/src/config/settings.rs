@@ -155,8 +155,8 @@ settings! {
         "Create the default keyspace once this many nodes have joined; 0: the number of addresses in join, at least \
          one";
     default_shards: u32 = 0, plain "NUMBER", OnRestart,
-        "Initial shard count of `default` and of hash keyspaces created without one; 0: one per 4 worker threads of \
-         the bootstrap nodes";
+        "Initial shard count of `default` and of hash keyspaces created without one; 0: one per 8 cores of the \
+         bootstrap nodes, or per 4 of their worker threads if that number is set";
     join: Vec<String> = Vec::new(), list "ADDRESSES", OnRestart,
         "Addresses of cluster members, comma-separated: used to join if the data directory is empty, and later to \
          find the cluster again";
@@ -228,7 +228,7 @@ settings! {
 
     ["Memory and CPUs"]
     worker_threads: u32 = 0, plain "NUMBER", OnRestart,
-        "Threads for requests and consensus; 0: half of the CPU cores, at least one";
+        "Threads for requests and consensus; 0: one per CPU core";
     memory_budget: u64 = 0, size "SIZE", OnRestart,
         "Total memory that the process may use; 0: half of the machine's memory or of a lower cgroup limit";
     log_cache: u64 = 0, size "SIZE", OnRestart,

@@ -45,11 +45,14 @@ fn a_memory_node_cannot_be_part_of_a_larger_cluster() {
 }
 
 #[test]
-fn threads_are_half_of_the_cores_unless_they_are_set() {
-    let half = std::thread::available_parallelism().unwrap().get() / 2;
-    assert_eq!(load_from(&["--data-dir", "/data"], &[]).unwrap().worker_threads(), half.max(1));
+fn workers_use_all_cores_and_other_threads_half_unless_their_number_is_set() {
+    let cores = std::thread::available_parallelism().unwrap().get();
+    let half = (cores / 2).max(1);
+    let default = load_from(&["--data-dir", "/data", "--bootstrap-nodes", "8"], &[]).unwrap();
+    assert_eq!((default.worker_threads(), default.sizing_threads()), (cores, half));
+    assert_eq!(default.default_shards() as usize, 2 * half);
     let set = load_from(&["--data-dir", "/data"], &[("KV_WORKER_THREADS", "3")]).unwrap();
-    assert_eq!(set.worker_threads(), 3);
+    assert_eq!((set.worker_threads(), set.sizing_threads()), (3, 3));
     let errors = load_from(&["--data-dir", "/data", "--worker-threads", "5000"], &[]).unwrap_err().to_string();
     assert!(errors.contains("worker_threads: must be at most 1024"), "{errors}");
 }

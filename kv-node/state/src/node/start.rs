@@ -216,7 +216,7 @@ impl Node {
         let changed = Arc::new(Notify::new());
         let locator = Arc::new(LeaderLocator::new(host.clone(), leaders.clone(), current.view().clone(), &config));
         let editor = Editor::new(Arc::clone(&host), Arc::clone(&locator), peers.clone(), Arc::clone(&changed));
-        let disk_reads = Arc::new(DiskReads::new(multi_get, config.worker_threads(), admission.memory().clone()));
+        let disk_reads = Arc::new(DiskReads::new(multi_get, config.sizing_threads(), admission.memory().clone()));
         let shared = Arc::new(NodeShared {
             activity: Activity::new(&config),
             consumers: parking_lot::Mutex::default(),
