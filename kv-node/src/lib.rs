@@ -36,7 +36,7 @@ pub mod listen {
 /// The gRPC services.
 pub mod services {
     pub use kv_node_admin::services::{FrontendCalls, access, activity, admin, node_routes};
-    pub use kv_node_listeners::{malformed, receipts};
+    pub use kv_node_listeners::receipts;
     pub use kv_node_serving::services::{kv, pipeline};
     pub use kv_node_state::services::peer;
 }

@@ -6,13 +6,9 @@
 //!
 //! Not here: authorization for individual keys (`serve`, `requests`).
 
-use std::sync::Arc;
-
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
-use axum::middleware::Next;
-use axum::response::Response;
 use kv_net::tls::authority::Holder;
 use kv_node_base::time::now_ms;
 use kv_node_state::connections::limits::Peer;
@@ -27,25 +23,24 @@ use kv_proto::pb::access::v1::{GetCallerRequest, SecurityMode};
 use kv_proto::rpc::Rpc as _;
 use tonic::Status;
 
-/// Passes an authorized request on with its caller attached. Rejects any other request, and audits it unless it is a
-/// login check.
-pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Request, next: Next) -> Response {
-    match authorize(&shared, &request) {
+/// Attaches its caller to an authorized request. Rejects any other request, and audits it unless it is a login check.
+pub(super) fn admit(shared: &NodeShared, request: &mut Request) -> Result<(), Status> {
+    match authorize(shared, request) {
         Ok((caller, guard)) => {
             request.extensions_mut().insert(caller);
             if let Some(guard) = guard {
                 request.extensions_mut().insert(guard);
             }
-            next.run(request).await
+            Ok(())
         }
-        Err(error) if is_login_check(&request) => Status::from(error).into_http(),
+        Err(error) if is_login_check(request) => Err(error.into()),
         Err(error) => {
             let path = request.uri().path();
             let peer = request.extensions().get();
-            let who = caller(&shared, peer, &request).unwrap_or_default();
+            let who = caller(shared, peer, request).unwrap_or_default();
             // Omit unknown method names, so that a client cannot fill the log with invented ones.
-            audit_refusal(&shared, &who, peer, access_rule(path).map_or("an unknown call", |_| call(path)), &error);
-            Status::from(error).into_http()
+            audit_refusal(shared, &who, peer, access_rule(path).map_or("an unknown call", |_| call(path)), &error);
+            Err(error.into())
         }
     }
 }

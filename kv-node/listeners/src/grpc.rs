@@ -8,6 +8,7 @@
 pub mod http2;
 mod authority;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -101,13 +102,18 @@ impl GrpcListener {
         let memory = shared.admission.memory().clone();
         let routes = with_reflection(services(&grpc.serving).add_service(health_service));
         grpc.serving.tasks().spawn_boxed(unsent.clone().run(memory.clone(), grpc.serving.stop().clone()));
-        let state = Arc::new(CallState { shared, unsent, compression });
-        grpc.routes = routes
-            .into_axum_router()
-            .layer(axum::middleware::map_response(malformed::respond))
-            .layer(axum::middleware::from_fn(overdue::answer))
-            .layer(axum::middleware::from_fn_with_state(state, admit_contained));
-        let routes = grpc.routes.clone().layer(axum::middleware::from_fn(limits::admit));
+        let routes = routes.into_axum_router();
+        let with_middleware = |limits_connections| {
+            let middleware = Middleware {
+                shared: Arc::clone(&shared),
+                unsent: unsent.clone(),
+                compression: compression.clone(),
+                limits_connections,
+            };
+            routes.clone().layer(axum::middleware::from_fn_with_state(Arc::new(middleware), serve_call))
+        };
+        grpc.routes = with_middleware(false);
+        let routes = with_middleware(true);
         let server = http2::Http2Server::new(Routes::from(routes), config, memory);
         grpc.serving.run("the gRPC listener", SHUTDOWN_TIMEOUT, server.serve(Box::pin(connections)));
         grpc.follow(readiness).await;
@@ -153,29 +159,43 @@ impl Listener for GrpcListener {
     }
 }
 
-/// The state of [`admit_contained`].
-struct CallState {
+/// The state of [`serve_call`].
+struct Middleware {
     shared: Arc<NodeShared>,
     unsent: UnsentResponses,
     compression: CompressionMetrics,
+    /// False for in-process calls, whose own listener has applied the connection limit.
+    limits_connections: bool,
 }
 
-/// Passes a call through the gate to its service, decompressed, and answers INTERNAL if either panics. Then compresses
-/// and tracks the response. Layers of their own would cost every call allocations.
-async fn admit_contained(state: State<Arc<CallState>>, mut request: Request, next: Next) -> Response {
-    let shared = Arc::clone(&state.shared);
-    let is_authenticated = |request: &Request| gate::is_authenticated(&shared, request);
+/// Passes a call through the connection limit and the gate to its service, decompressed and within its timeout. Answers
+/// INTERNAL if the gate or the service panics. Then compresses and tracks the response.
+///
+/// This is the only layer, because for every call, axum clones and boxes each layer with all those below it.
+async fn serve_call(State(state): State<Arc<Middleware>>, mut request: Request, next: Next) -> Response {
+    if state.limits_connections
+        && let Err(status) = limits::check(&request)
+    {
+        return status.into_http();
+    }
+    let shared = &state.shared;
+    let is_authenticated = |request: &Request| gate::is_authenticated(shared, request);
     request = meter_unauthenticated(shared.admission.memory(), request, is_authenticated);
     // Messages are decompressed when the service reads them, so never for a caller that the gate refuses.
-    let budget =
-        |request: &Request| gate::is_authenticated(&shared, request).then(|| shared.admission.memory().clone());
+    let budget = |request: &Request| is_authenticated(request).then(|| shared.admission.memory().clone());
     let is_compressed = match decompress::request(&mut request, budget) {
         Ok(is_compressed) => is_compressed,
         Err(status) => return status.into_http(),
     };
     let client = request.extensions().get().map_or(0, limits::Peer::client);
-    let encoding = compress::negotiate(&shared, &request);
-    let response = contain_future(Scope::Request, gate::admit(State(shared), request, next)).await;
+    let encoding = compress::negotiate(shared, &request);
+    let served = pin!(async move {
+        match gate::admit(shared, &mut request) {
+            Ok(()) => malformed::respond(overdue::answer(request, next).await),
+            Err(status) => status.into_http(),
+        }
+    });
+    let response = contain_future(Scope::Request, served).await;
     let mut response = response.unwrap_or_else(|panicked| tonic::Status::from(panics::error(panicked)).into_http());
     if is_compressed {
         decompress::advertise(response.headers_mut());

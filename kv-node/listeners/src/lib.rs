@@ -20,7 +20,7 @@ mod elements;
 mod overdue;
 pub mod unsent;
 pub mod receipts;
-pub mod malformed;
+mod malformed;
 
 use std::net::IpAddr;
 

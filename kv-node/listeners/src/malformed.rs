@@ -13,8 +13,8 @@ const DECODER_SAYS: [(Code, &str); 2] = [
     (Code::OutOfRange, "Error, decoded message length too large"),
 ];
 
-/// Middleware that rewrites a response if it is a decoding failure.
-pub async fn respond(response: Response) -> Response {
+/// Rewrites a response if it is a decoding failure.
+pub(super) fn respond(response: Response) -> Response {
     // Only an error that comes before any message has its status among the headers.
     if !response.headers().contains_key("grpc-status") {
         return response;

@@ -288,15 +288,23 @@ impl ConnectionPermit {
     }
 }
 
-/// Middleware that rejects the requests of connections beyond the limit.
-pub async fn admit(request: Request, next: Next) -> Response {
+/// Rejects a request on a connection beyond the limit.
+pub fn check(request: &Request) -> Result<(), Status> {
     let peer = request.extensions().get::<Peer>();
     let serves = peer.is_none_or(|peer| {
-        peer.permit.serves(|| peer.counts_as_node(&request))
-            || (is_of_administrator(peer.proven.as_ref(), &request) && peer.permit.join_reserve())
+        peer.permit.serves(|| peer.counts_as_node(request))
+            || (is_of_administrator(peer.proven.as_ref(), request) && peer.permit.join_reserve())
             || ADMINISTRATIVE_RPC_PREFIXES.iter().any(|prefix| request.uri().path().starts_with(prefix))
     });
-    if serves { next.run(request).await } else { Status::from(errors::overloaded("connections_max")).into_http() }
+    if serves { Ok(()) } else { Err(errors::overloaded("connections_max").into()) }
+}
+
+/// [`check`] as middleware.
+pub(crate) async fn admit(request: Request, next: Next) -> Response {
+    match check(&request) {
+        Ok(()) => next.run(request).await,
+        Err(status) => status.into_http(),
+    }
 }
 
 fn is_of_node<B>(request: &Request<B>) -> bool {
