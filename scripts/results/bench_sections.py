@@ -15,6 +15,8 @@ LOADS = {
     "put-256": "put, 256 clients",
     "get-1": "linearizable get, 1 client",
     "get-256": "linearizable get, 256 clients",
+    "put-separate": "put, 256 separate clients",
+    "get-separate": "linearizable get, 256 separate clients",
     "stale-256": "get from any replica, 256 clients",
     "mixed-256": "90 % get, 10 % put, zipfian, 256 clients",
     "batch-1": "batches of 100 puts, 1 client",

@@ -99,21 +99,25 @@ def headline(runs: Runs, results_page: str = "") -> str | None:
         "their requests into shared messages."
     )
     parts = [table(["", "kv", "baseline", "its figure", "ratio"], lines, right={1, 3, 4}), paragraph(conditions)]
-    notes = [pipelining, _separate_clients(results_page), _largest_size(runs)]
+    notes = [pipelining, _separate_clients(runs, results_page), _largest_size(runs)]
     return "\n\n".join([*parts, paragraph(" ".join(filter(None, notes)))])
 
 
-def _separate_clients(results_page: str) -> str:
-    """Quotes the page's table of CPU time per put and get, which no benchmark generates."""
-    ours, etcd = (
-        re.search(rf"^\| {title}[^|]*\| ([\d.]+) \| ([\d.]+) \|$", results_page, re.MULTILINE)
-        for title in ("have a connection each", "the same on etcd")
-    )
-    if not ours or not etcd:
-        return ""
-    ratios = sorted(float(etcd[column]) / float(ours[column]) for column in (1, 2))
-    times = " to ".join(unique(significant(value, 2) for value in ratios))
-    return f"[Separate clients]({RESULTS}#separate-clients) get {times} times etcd's requests per CPU second."
+def _separate_clients(runs: Runs, results_page: str) -> str:
+    """Quotes the comparison with etcd. Results without separate clients leave that to the page's own table."""
+    sources = [Source("etcd", load, "CPU") for load in ("put-separate", "get-separate")]
+    measured = [ratio(replace(source, system="etcd").rounds(runs), source.rounds(runs)) for source in sources]
+    ratios, anchor = list(filter(None, measured)), "compared-with-etcd"
+    if not ratios:
+        ours, etcd = (
+            re.search(rf"^\| {title}[^|]*\| ([\d.]+) \| ([\d.]+) \|$", results_page, re.MULTILINE)
+            for title in ("have a connection each", "the same on etcd")
+        )
+        if not ours or not etcd:
+            return ""
+        ratios, anchor = [float(etcd[column]) / float(ours[column]) for column in (1, 2)], "separate-clients"
+    times = " to ".join(unique(significant(value, 2) for value in sorted(ratios)))
+    return f"[Separate clients]({RESULTS}#{anchor}) get {times} times etcd's requests per CPU second."
 
 
 def _largest_size(runs: Runs) -> str:

@@ -128,6 +128,16 @@ impl Etcd {
         Ok(targets)
     }
 
+    /// Opens this many connections to the leader.
+    pub(crate) async fn separate_targets(&self, count: usize) -> Result<Vec<EtcdTarget>> {
+        let leader = self.leader().await?;
+        let mut targets = Vec::new();
+        for _ in 0..count {
+            targets.push(EtcdTarget::new(connect(&leader).await?, false));
+        }
+        Ok(targets)
+    }
+
     /// Returns the leader's address if all members agree on it.
     async fn leader(&self) -> Result<String> {
         let mut found = None;

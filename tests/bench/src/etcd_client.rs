@@ -120,7 +120,8 @@ impl EtcdTarget {
     }
 }
 
-fn within<T>(message: T) -> Request<T> {
+/// Wraps a message in a request with the timeout that all clients have.
+pub(crate) fn within<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(REQUEST_TIMEOUT);
     request

@@ -13,6 +13,7 @@ mod benchmarks;
 mod cli;
 mod measurements;
 mod ours;
+mod unary_client;
 mod flushes;
 mod storage;
 mod awake;

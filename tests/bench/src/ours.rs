@@ -16,6 +16,7 @@ use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 
 use crate::shapes::Keyspace;
+use crate::unary_client::UnaryTarget;
 
 /// Equal to the etcd client's timeout.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,11 +76,28 @@ impl KvCluster {
                 self.cluster.secured().context("the secure cluster has no TLS configuration")?.anonymous_connector()?;
             client = client.tls(tls).credentials(self.credentials.clone());
         }
-        let name = match (self.guard, keyspace) {
+        let consistency = if stale { Consistency::Stale { max: Duration::ZERO } } else { Consistency::Linearizable };
+        Ok(ClusterTarget::new(client.build_lazy()?.keyspace(self.name_of(keyspace)), consistency))
+    }
+
+    /// Opens this many connections to the leader of the keyspace's first shard. In a secure cluster, they have the
+    /// operator's certificate.
+    pub(crate) async fn separate_targets(&self, keyspace: Keyspace, count: usize) -> Result<Vec<UnaryTarget>> {
+        let name = self.name_of(keyspace);
+        let mut admin = self.cluster.admin().await?;
+        let shard = *admin.shard_ids(name).await?.first().context("the keyspace has no shard")?;
+        let leader = self.cluster.node(usize::try_from(admin.leader(shard).await?)?).address();
+        let mut targets = Vec::new();
+        for _ in 0..count {
+            targets.push(UnaryTarget::connect(&leader, name).await?);
+        }
+        Ok(targets)
+    }
+
+    fn name_of(&self, keyspace: Keyspace) -> &'static str {
+        match (self.guard, keyspace) {
             (Guard::Encrypted, Keyspace::Default) => "sealed",
             (Guard::Insecure | Guard::Secure | Guard::Encrypted, keyspace) => keyspace.name(),
-        };
-        let consistency = if stale { Consistency::Stale { max: Duration::ZERO } } else { Consistency::Linearizable };
-        Ok(ClusterTarget::new(client.build_lazy()?.keyspace(name), consistency))
+        }
     }
 }

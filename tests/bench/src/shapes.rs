@@ -53,6 +53,8 @@ pub(crate) struct Shape {
     distribution: Distribution,
     /// Whether any replica may answer reads.
     pub(crate) stale: bool,
+    /// Whether each client makes unary calls on its own connection to a leader.
+    pub(crate) separate: bool,
     /// Whether CPU sleep states are disabled.
     pub(crate) awake: bool,
     /// The keyspace to use. Both hold the same keys.
@@ -71,6 +73,7 @@ const fn shape(name: &'static str, title: &'static str, workload: Workload, clie
         clients,
         distribution: Distribution::Uniform,
         stale: false,
+        separate: false,
         awake: false,
         keyspace: Keyspace::Default,
         quick: false,
@@ -79,13 +82,15 @@ const fn shape(name: &'static str, title: &'static str, workload: Workload, clie
 }
 
 /// All shapes, in the order in which they run and are shown.
-pub(crate) const SHAPES: [Shape; 16] = [
+pub(crate) const SHAPES: [Shape; 18] = [
     Shape { quick: true, against: true, ..shape("put-1", "put, 1 client", Workload::Put, 1) },
     shape("put-64", "put, 64 clients", Workload::Put, 64),
     Shape { quick: true, against: true, ..shape("put-256", "put, 256 clients", Workload::Put, 256) },
     Shape { against: true, ..shape("get-1", "linearizable get, 1 client", Workload::Get, 1) },
     shape("get-64", "linearizable get, 64 clients", Workload::Get, 64),
     Shape { quick: true, against: true, ..shape("get-256", "linearizable get, 256 clients", Workload::Get, 256) },
+    Shape { separate: true, ..shape("put-separate", "put, 256 separate clients", Workload::Put, 256) },
+    Shape { separate: true, ..shape("get-separate", "linearizable get, 256 separate clients", Workload::Get, 256) },
     Shape { stale: true, ..shape("stale-1", "get from any replica, 1 client", Workload::Get, 1) },
     Shape { stale: true, ..shape("stale-64", "get from any replica, 64 clients", Workload::Get, 64) },
     Shape { stale: true, ..shape("stale-256", "get from any replica, 256 clients", Workload::Get, 256) },
@@ -115,7 +120,7 @@ pub(crate) const SHAPES: [Shape; 16] = [
 impl Shape {
     /// Whether it belongs to the standard set. The others run only if `--only` names them.
     pub(crate) fn is_published(&self) -> bool {
-        self.quick || matches!(self.name, "get-1" | "stale-256" | "put-1-awake")
+        self.quick || self.separate || matches!(self.name, "get-1" | "stale-256" | "put-1-awake")
     }
 
     /// Whether it writes nothing.

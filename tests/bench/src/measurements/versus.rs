@@ -93,6 +93,7 @@ pub(crate) async fn compare(
 fn contenders<'a>(shape: &Shape, etcd: Option<&'a Etcd>, spreads: &[Spread]) -> Vec<(Contender<'a>, Vec<Sample>)> {
     let mut contenders = vec![(Contender::Kv, Vec::new())];
     if let (Keyspace::Default, Some(etcd)) = (shape.keyspace, etcd) {
+        let spreads = if shape.separate { &[Spread::Leader] } else { spreads };
         let count = if shape.clients == 1 || shape.stale { 1 } else { spreads.len() };
         contenders.extend(spreads.iter().take(count).map(|spread| (Contender::Etcd(etcd, *spread), Vec::new())));
     }
@@ -104,7 +105,12 @@ async fn measure_etcd(etcd: &Etcd, spread: Spread, shape: &Shape, plan: Plan) ->
         etcd.calm().await?;
     }
     let name = if spread == Spread::Leader { "etcd leader" } else { "etcd" };
-    measure(name, shape, plan, &etcd.targets(spread, shape.stale).await?, &etcd.pids()).await
+    let targets = if shape.separate {
+        etcd.separate_targets(shape.clients).await?
+    } else {
+        etcd.targets(spread, shape.stale).await?
+    };
+    measure(name, shape, plan, &targets, &etcd.pids()).await
 }
 
 /// Writes all keys to a keyspace of a kv cluster, and creates the keyspace if it is missing.
@@ -121,6 +127,9 @@ pub(crate) async fn load(ours: &KvCluster, keyspace: Keyspace, plan: &Plan) -> R
 /// Runs one round of a shape on a kv cluster.
 pub(crate) async fn measure_kv(name: &str, ours: &KvCluster, shape: &Shape, plan: Plan) -> Result<Sample> {
     let pids: Vec<u32> = ours.cluster.nodes().filter_map(NodeProcess::pid).collect();
+    if shape.separate {
+        return measure(name, shape, plan, &ours.separate_targets(shape.keyspace, shape.clients).await?, &pids).await;
+    }
     measure(name, shape, plan, &[ours.target(shape.keyspace, shape.stale)?], &pids).await
 }
 
