@@ -13,13 +13,14 @@ mod begin;
 mod caching;
 mod count;
 mod ordering;
+mod read_group;
 mod repeat;
 mod wire;
 mod reservation;
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -34,7 +35,9 @@ use kv_values::round::{JobResponse, Lookups};
 use tokio::time::{interval, sleep};
 
 use self::caching::CachedKeys;
+use self::count::Latency;
 use self::ordering::Gate;
+use self::read_group::ReadGroup;
 use self::repeat::LARGE_REPLY_BYTES;
 pub use self::wire::Stream;
 use self::wire::{Backlog, Wire};
@@ -42,7 +45,7 @@ use crate::awaited::Push;
 use crate::client::{Port, Settings};
 use crate::commands::Command;
 use crate::failure::{Failure, Result};
-use crate::node::PendingJob;
+use crate::node::PendingJobs;
 use crate::pipeline::{Dependency, Pipeline};
 use crate::request::Decoded;
 use crate::session::Session;
@@ -88,6 +91,9 @@ struct Connection {
     gate: Gate,
     pipeline: Pipeline,
     in_flight: VecDeque<InFlightRequest>,
+    read_group: Option<ReadGroup>,
+    /// The latency of the last reply of the current pass, which the other replies of its read group share.
+    latency: Option<Latency>,
     transaction: Transaction,
     /// The number of WATCH commands in flight.
     watches: usize,
@@ -128,9 +134,11 @@ enum RequestState {
     /// Rejected before execution.
     Refused(Failure),
     Done(Result<Reply>),
-    Job(PendingJob),
+    Job(PendingJobs),
+    /// A read whose result arrives through the job of an earlier request.
+    Grouped,
     /// A WATCH command and its keys.
-    Watch(PendingJob, Vec<Bytes>),
+    Watch(PendingJobs, Vec<Bytes>),
     /// A read that runs again, for lack of memory.
     Repeat(BoxFuture<'static, Result<JobResponse>>),
     Task(BoxFuture<'static, Result<Reply>>),
@@ -188,18 +196,6 @@ async fn run(parked: ParkedConnection, session: &Session, is_busy: bool) -> Opti
     None
 }
 
-fn evaluated(
-    session: &Session,
-    pending: &mut PendingJob,
-    lookups: &mut Lookups,
-    context: &mut Context<'_>,
-) -> Poll<Result<Reply>> {
-    let answer = ready!(Pin::new(pending).poll(context)).map_err(|_| Failure::Close)??;
-    *lookups = answer.lookups;
-    session.shared.publish(answer.publications);
-    Poll::Ready(Ok(answer.reply))
-}
-
 impl Connection {
     fn new(ParkedConnection { stream, settings, node }: ParkedConnection, session: Session) -> Self {
         Self {
@@ -212,6 +208,8 @@ impl Connection {
             gate: Gate::default(),
             pipeline: Pipeline::default(),
             in_flight: VecDeque::new(),
+            read_group: None,
+            latency: None,
             transaction: Transaction::default(),
             watches: 0,
             is_repeating: false,
@@ -329,6 +327,7 @@ impl Connection {
     /// Buffers the replies of completed requests, in order. Returns whether there were any.
     fn answer(&mut self, context: &mut Context<'_>) -> bool {
         let mut has_moved = false;
+        self.latency = None;
         while !self.is_dropping_replies
             && !self.wire.is_full()
             && self.wire.poll_reply_memory(context)
@@ -347,27 +346,29 @@ impl Connection {
     /// Returns the size of the completed replies that wait for space in the output buffer.
     fn unsent(&mut self, context: &mut Context<'_>) -> usize {
         let mut bytes = 0;
-        for in_flight in &mut self.in_flight {
-            if let RequestState::Job(pending) = &mut in_flight.work
-                && let Poll::Ready(result) = evaluated(&self.session, pending, &mut in_flight.lookups, context)
-            {
-                in_flight.work = RequestState::Done(result);
+        for index in 0..self.in_flight.len() {
+            self.receive_results(index, context);
+            if let Some(InFlightRequest { work: RequestState::Done(Ok(reply)), .. }) = self.in_flight.get(index) {
+                bytes += reply.bytes();
             }
-            bytes += if let RequestState::Done(Ok(reply)) = &in_flight.work { reply.bytes() } else { 0 };
         }
         bytes
     }
 
     fn poll_first(&mut self, context: &mut Context<'_>) -> Poll<Result<Reply>> {
+        self.receive_results(0, context);
         let Some(InFlightRequest { work, lookups, .. }) = self.in_flight.front_mut() else { return Poll::Pending };
         match work {
             RequestState::Refused(failure) => Poll::Ready(Err(failure.clone())),
             RequestState::Done(result) => Poll::Ready(std::mem::replace(result, Err(Failure::Silent))),
-            RequestState::Job(pending) => evaluated(&self.session, pending, lookups, context),
+            RequestState::Job(_) | RequestState::Grouped => Poll::Pending,
             RequestState::Watch(pending, keys) => {
-                let reply: Result<Reply> = ready!(evaluated(&self.session, pending, lookups, context));
+                let received = ready!(pending.poll_unpin(context));
                 self.watches -= 1;
-                Poll::Ready(self.transaction.watch(self.settings.database, keys, reply?))
+                let answer = received.map_err(|_| Failure::Close)??.into_single();
+                *lookups = answer.lookups;
+                self.session.shared.publish(answer.publications);
+                Poll::Ready(self.transaction.watch(self.settings.database, keys, answer.reply))
             }
             RequestState::Repeat(read) => read.poll_unpin(context).map_ok(|answer| {
                 *lookups = answer.lookups;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,9 +19,27 @@ use kv_values::round::JobResponse;
 use kv_values::version::RedisVersion;
 use tokio::sync::oneshot;
 
-/// Receives the result of a job. An error's outcome states whether the job may have been applied. A retryable error is
-/// reported only after its queue has made no progress for ten seconds. A dropped sender means that the outcome is unknown.
-pub type PendingJob = oneshot::Receiver<Result<JobResponse, ServiceError>>;
+/// Receives the results of jobs that were submitted together. An error applies to all of them, and its outcome states
+/// whether they may have been applied. A retryable error is reported only after their queue has made no progress for ten
+/// seconds. A dropped sender means that the outcome is unknown.
+pub type PendingJobs = oneshot::Receiver<Result<Responses, ServiceError>>;
+
+/// The responses to jobs that were submitted together. Large responses arrive in parts, so that a connection can
+/// withdraw the remaining jobs before their responses exhaust the memory.
+#[derive(Debug)]
+pub struct Responses {
+    /// The responses to the first jobs, in order. Never empty.
+    pub first: Vec<JobResponse>,
+    /// Receives the results of the remaining jobs, if there are any.
+    pub rest: Option<PendingJobs>,
+}
+
+impl Responses {
+    /// Returns the response to a job that was submitted alone.
+    pub(crate) fn into_single(mut self) -> JobResponse {
+        self.first.pop().expect("responses are never empty")
+    }
+}
 
 /// Identifies a shard queue. Jobs in one queue are evaluated in submission order; there is no order between queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -95,12 +113,18 @@ pub trait Node: Send + Sync {
     /// Returns the queue for jobs whose first key is in `slot`.
     fn queue_id(&self, database: u32, slot: Slot) -> ShardQueueId;
 
+    /// Returns the slots for which [`Self::queue_id`] currently returns this shard, or only a part of them.
+    fn slots_of(&self, _shard: ShardId) -> Range<u16> {
+        0..0
+    }
+
     /// Returns a queue whose jobs commit together across shards, or `None` if that is not possible, for example because
     /// the database has too many shards.
     fn cross_shard_queue(&self, database: u32) -> Option<ShardQueueId>;
 
-    /// Evaluates and commits a job at most once. The job may access any key of its database, regardless of its queue.
-    fn submit(&self, queue_id: ShardQueueId, job: Job) -> PendingJob;
+    /// Evaluates and commits a job at most once, or evaluates several jobs of one connection that only read. A job may
+    /// access any key of its database, regardless of its queue.
+    fn submit(&self, queue_id: ShardQueueId, jobs: Vec<Job>) -> PendingJobs;
 
     /// Watches a key. The stream yields once the watch has started, then whenever the key may have changed. It ends if
     /// the watch fails.

@@ -36,6 +36,11 @@ impl Dependency {
     pub(crate) fn of(queue_id: ShardQueueId) -> Self {
         if queue_id.shard.is_queued() { Self::Job(queue_id) } else { Self::Alone }
     }
+
+    /// Returns the queue of a job, if that is a queue for reads.
+    pub(crate) fn read_queue(self) -> Option<ShardQueueId> {
+        if let Self::Job(queue_id) = self { queue_id.only_reads.then_some(queue_id) } else { None }
+    }
 }
 
 /// Tracks the in-flight commands of one connection.

@@ -23,7 +23,7 @@ use crate::client::{Addresses, Client, Port};
 use crate::failover::Failover;
 use crate::failure::{Failure, Result, error, refusal};
 use crate::monitors::Monitors;
-use crate::node::{Caller, Identity, Node, PendingJob, QueueShard, ShardQueueId};
+use crate::node::{Caller, Identity, Node, PendingJobs, QueueShard, ShardQueueId};
 use crate::relay::{ReceiverCount, Relay};
 use crate::sizes::DatabaseSizes;
 use crate::stats::Statistics;
@@ -239,8 +239,16 @@ impl Session {
         Ok(job)
     }
 
-    pub(crate) fn submit(&self, queue_id: ShardQueueId, job: Job) -> Result<PendingJob> {
-        Ok(self.shared.node.submit(queue_id, self.admit(queue_id.database, job)?))
+    /// Like [`Self::admit`], but takes the permissions of a job that was admitted a moment ago.
+    pub(crate) fn admit_after(&self, earlier: &Job, database: u32, mut job: Job) -> Result<Job> {
+        job.connection = earlier.connection;
+        job.rights.clone_from(&earlier.rights);
+        self.client.state.lock().caller.admit(database, &job).map_err(|failed| refusal(&failed))?;
+        Ok(job)
+    }
+
+    pub(crate) fn submit(&self, queue_id: ShardQueueId, job: Job) -> Result<PendingJobs> {
+        Ok(self.shared.node.submit(queue_id, vec![self.admit(queue_id.database, job)?]))
     }
 
     /// Evaluates an admitted job. No other job of this connection may be in flight, and the caller must publish the
@@ -252,7 +260,7 @@ impl Session {
         } else {
             self.shared.queue_id(database, first_key(&job))
         };
-        Ok(self.shared.node.submit(queue_id, job).await.map_err(|_| Failure::Close)??)
+        Ok(self.shared.node.submit(queue_id, vec![job]).await.map_err(|_| Failure::Close)??.into_single())
     }
 
     /// Admits and evaluates a command, publishes its messages, and counts its lookups.

@@ -111,7 +111,7 @@ async fn count(node: &dyn Node, database: u32, local: Option<LocalCount>) -> Opt
 /// Runs a command with the node's own permissions.
 pub(crate) async fn ask(node: &dyn Node, queue_id: ShardQueueId, words: Vec<Bytes>) -> Option<Reply> {
     let job = Job { commands: vec![Command { words }], ..Job::default() };
-    Some(node.submit(queue_id, job).await.ok()?.ok()?.reply)
+    Some(node.submit(queue_id, vec![job]).await.ok()?.ok()?.into_single().reply)
 }
 
 /// Returns the value of a non-negative integer reply.

@@ -43,6 +43,7 @@ impl Connection {
             }
             has_moved = true;
         }
+        self.submit_group();
         has_moved
     }
 
@@ -91,7 +92,7 @@ impl Connection {
         }
         let Request { words, frame } = request;
         let push = if is_queued { None } else { self.record_push(command, &words) };
-        let began = Instant::now();
+        let began = self.select_group(command, dependency, bytes);
         let work = self
             .permit(command, is_queued)
             .and_then(|()| if is_queued { self.queue(command, words) } else { self.start(command, words, dependency) });
@@ -130,6 +131,9 @@ impl Connection {
     }
 
     fn track(&mut self, request: InFlightRequest) {
+        if !matches!(request.work, RequestState::Grouped) {
+            self.submit_group();
+        }
         self.pipeline.begin(request.dependency, request.bytes);
         self.in_flight.push_back(request);
     }
@@ -145,6 +149,9 @@ impl Connection {
                 self.pipeline.dependency(self.queue_id(self.transaction.first_key()), only_reads)
             }
             Handler::Job | Handler::Watch if self.is_plain(command, words) => {
+                if let Some(queue_id) = self.group_queue(command, words) {
+                    return Dependency::Job(queue_id);
+                }
                 // A script reads one key at a time, which is fast only on the leader of its keys.
                 let is_scattered = self.pipeline.is_scattered() && command.spec.effect != Effect::Script;
                 let across = is_scattered.then(|| self.session.shared.node.cross_shard_queue(self.settings.database));
@@ -248,8 +255,16 @@ impl Connection {
         if let Dependency::Job(queue_id) = dependency { queue_id } else { self.queue_id(key) }
     }
 
-    fn start_job(&self, command: &'static Command, words: Vec<Bytes>, dependency: Dependency) -> Result<RequestState> {
+    fn start_job(
+        &mut self,
+        command: &'static Command,
+        words: Vec<Bytes>,
+        dependency: Dependency,
+    ) -> Result<RequestState> {
         self.redirect(command, &words)?;
+        if let Some(group) = &mut self.read_group {
+            return group.push(&self.session, job(words));
+        }
         if let Dependency::Job(queue_id) = dependency {
             return Ok(RequestState::Job(self.session.submit(queue_id, job(words))?));
         }

@@ -1,6 +1,6 @@
 //! Adds a completed request to the node's statistics and slow log, and a denied one to its audit log.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kv_resp::{Reply, error_code};
 use kv_values::spec::Effect;
@@ -11,8 +11,16 @@ use crate::pipeline::Dependency;
 use crate::request::words_of;
 use crate::session::Session;
 
+/// The time that the requests with one start time have taken.
+#[derive(Clone, Copy)]
+pub(super) struct Latency {
+    began: Instant,
+    took: Duration,
+    is_slow: bool,
+}
+
 impl Connection {
-    pub(super) fn count(&self, in_flight: &InFlightRequest, reply: Option<&Reply>) {
+    pub(super) fn count(&mut self, in_flight: &InFlightRequest, reply: Option<&Reply>) {
         let Session { shared, client } = &self.session;
         let stats = &shared.stats;
         stats.count_lookups(client.id, in_flight.lookups);
@@ -32,12 +40,17 @@ impl Connection {
         if command.spec.effect.blocks() || in_flight.dependency == Dependency::Free {
             return calls.untimed.add(client.id, 1);
         }
-        let now = Instant::now();
-        let took = now.duration_since(in_flight.began);
+        let began = in_flight.began;
+        self.latency.take_if(|latency| latency.began != began);
+        let Latency { took, is_slow, .. } = *self.latency.get_or_insert_with(|| {
+            let now = Instant::now();
+            let took = now.duration_since(began);
+            Latency { began, took, is_slow: stats.is_slow(&*shared.node, now, took) }
+        });
         calls.ran(client.id, took);
         // Commands that the frontend handles are not logged, because some carry passwords.
         let is_logged = command.spec.effect != Effect::None || matches!(command.run, Handler::Exec | Handler::Publish);
-        if is_logged && stats.is_slow(&*shared.node, now, took) {
+        if is_logged && is_slow {
             stats.note_slow(client, &words_of(&in_flight.frame), took);
         }
     }

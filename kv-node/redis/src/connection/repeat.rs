@@ -18,7 +18,7 @@ pub(super) const LARGE_REPLY_BYTES: usize = STEP_BYTES;
 
 impl InFlightRequest {
     fn is_plain_read(&self) -> bool {
-        matches!(self.dependency, Dependency::Job(queue_id) if queue_id.only_reads)
+        self.dependency.read_queue().is_some()
             && self.command.is_some_and(|command| matches!(command.run, Handler::Job))
             && !matches!(self.work, RequestState::Refused(_))
     }

@@ -1,6 +1,7 @@
 //! Nodes 1 and 2 over one memory. Slots below 8192 are shard 1, which node 1 leads; the others are shard 2.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
@@ -15,7 +16,7 @@ use kv_proto::pb::v1::UserRange;
 use kv_proto::slot::Slot;
 use kv_values::commands::find;
 use kv_values::memory::Memory;
-use kv_values::round::{Context, JobResponse, read_keys};
+use kv_values::round::{Context, read_keys};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -23,10 +24,23 @@ use tokio_util::task::TaskTracker;
 
 use crate::Frontend;
 use crate::node::{
-    Availability, Caller, Identity, Node, NodeInfo, PendingJob, QueueShard, ShardQueueId, ShardSlots, UserPermissions,
+    Availability, Caller, Identity, Node, NodeInfo, PendingJobs, QueueShard, Responses, ShardQueueId, ShardSlots,
+    UserPermissions,
 };
 
-type Asked = (ShardQueueId, Job, oneshot::Sender<Result<JobResponse, ServiceError>>);
+type Asked = (ShardQueueId, Job, Answer);
+
+/// The channel for the response to one job, and the receiver of the next job that was submitted with it.
+pub(crate) struct Answer {
+    sender: oneshot::Sender<Result<Responses, ServiceError>>,
+    rest: Option<PendingJobs>,
+}
+
+impl Answer {
+    pub(crate) fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct World {
@@ -36,7 +50,7 @@ pub(crate) struct World {
     pub(crate) is_secure: AtomicBool,
     /// Nobody's login holds.
     pub(crate) is_revoked: AtomicBool,
-    /// Every job exceeds a rate limit.
+    /// Every job exceeds a rate limit. Otherwise only those with a key that ends in `limited` do.
     pub(crate) is_rate_limited: AtomicBool,
     /// Neither node has heard of the other for a moment.
     pub(crate) is_silent: AtomicBool,
@@ -65,6 +79,8 @@ pub(crate) struct State {
     /// What the next job fails with.
     pub(crate) failure: Option<ServiceError>,
     pub(crate) evaluated: usize,
+    /// The number of jobs in each submission.
+    pub(crate) submitted: Vec<usize>,
     pub(crate) streams: Vec<(Bytes, mpsc::Sender<()>)>,
     /// The watches of whole databases.
     pub(crate) watches: Vec<(u32, mpsc::Sender<Vec<Bytes>>)>,
@@ -79,7 +95,7 @@ impl State {
         self.paused.take().into_iter().flatten().for_each(|asked| self.evaluate(asked));
     }
 
-    pub(crate) fn evaluate(&mut self, (ShardQueueId { database, .. }, job, sender): Asked) {
+    pub(crate) fn evaluate(&mut self, (ShardQueueId { database, .. }, job, Answer { sender, rest }): Asked) {
         if let Some(failure) = self.failure.take() {
             return drop(sender.send(Err(failure)));
         }
@@ -103,7 +119,7 @@ impl State {
                 *own != database || written.is_empty() || watch.try_send(written.clone()).is_ok()
             });
         }
-        let send = move || _ = sender.send(Ok(answer));
+        let send = move || _ = sender.send(Ok(Responses { first: vec![answer], rest }));
         if let Some(withheld) = &mut self.withheld { withheld.push(Box::new(send)) } else { send() }
     }
 }
@@ -124,6 +140,20 @@ impl World {
     }
 }
 
+/// Joins the responses that are ready into one message, as a node does for the jobs of one batch.
+fn joined(mut pending: PendingJobs) -> PendingJobs {
+    let Ok(mut result) = pending.try_recv() else { return pending };
+    while let Ok(Responses { first, rest }) = &mut result
+        && let Some(Ok(Ok(next))) = rest.as_mut().map(PendingJobs::try_recv)
+    {
+        first.extend(next.first);
+        *rest = next.rest;
+    }
+    let (sender, pending) = oneshot::channel();
+    sender.send(result).expect("the receiver exists");
+    pending
+}
+
 struct Fake(u64, Arc<World>);
 
 #[tonic::async_trait]
@@ -133,18 +163,28 @@ impl Node for Fake {
         ShardQueueId::new(database, shard)
     }
 
+    fn slots_of(&self, shard: ShardId) -> Range<u16> {
+        if shard.0 == 1 { 0..8192 } else { 8192..16384 }
+    }
+
     fn cross_shard_queue(&self, database: u32) -> Option<ShardQueueId> {
         Some(ShardQueueId::new(database, QueueShard::CrossShard))
     }
 
-    fn submit(&self, queue_id: ShardQueueId, job: Job) -> PendingJob {
-        let ((sender, pending), mut state) = (oneshot::channel(), self.1.state.lock());
-        if let Some(paused) = &mut state.paused {
-            paused.push_back((queue_id, job, sender))
-        } else {
-            state.evaluate((queue_id, job, sender))
+    fn submit(&self, queue_id: ShardQueueId, jobs: Vec<Job>) -> PendingJobs {
+        let mut state = self.1.state.lock();
+        state.submitted.push(jobs.len());
+        let mut asked = VecDeque::new();
+        let mut rest = None;
+        for job in jobs.into_iter().rev() {
+            let (sender, pending) = oneshot::channel();
+            asked.push_front((queue_id, job, Answer { sender, rest: rest.replace(pending) }));
         }
-        pending
+        if let Some(paused) = &mut state.paused {
+            paused.append(&mut asked);
+        }
+        asked.into_iter().for_each(|asked| state.evaluate(asked));
+        joined(rest.expect("there is a job"))
     }
 
     fn changes(&self, _: u32, key: &Bytes) -> BoxStream<'static, ()> {
@@ -266,8 +306,8 @@ impl Caller for User {
         })
     }
 
-    fn admit(&self, _: u32, _: &Job) -> Result<(), ServiceError> {
-        if self.1.is_rate_limited.load(SeqCst) {
+    fn admit(&self, _: u32, job: &Job) -> Result<(), ServiceError> {
+        if self.1.is_rate_limited.load(SeqCst) || read_keys(job).any(|key| key.ends_with(b"limited")) {
             return Err(ServiceError::quota_exceeded("a rate limit", Duration::from_secs(1)));
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! Implements the `Node` trait, through which the Redis frontend submits jobs, watches keys and reads the slot map.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -27,7 +28,7 @@ use kv_raft::clock::TimeBasis;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain_future};
 use kv_redis::Frontend;
-use kv_redis::node::{Availability, CpuTime, Node, NodeInfo, PendingJob, QueueShard, ShardQueueId, ShardSlots};
+use kv_redis::node::{Availability, CpuTime, Node, NodeInfo, PendingJobs, QueueShard, ShardQueueId, ShardSlots};
 use kv_values::limits::LARGE_REQUEST_BYTES;
 use kv_values::rows::{DATABASES, head_key, keyspace, user_key};
 use kv_values::version::RedisVersion;
@@ -98,8 +99,12 @@ impl Redis {
 
 /// Returns the first slot that starts in a shard. A slot that spans a split belongs to the first of its shards.
 fn first_slot(shard: &ShardInfo) -> u16 {
-    let start = shard.range.start();
-    keys::slot_of(start).map_or(0, |slot| slot.get() + u16::from(start.len() > SLOT_PREFIX_BYTES))
+    first_slot_from(shard.range.start()).unwrap_or(0)
+}
+
+/// Returns the first slot that starts at or after an encoded key, or `None` if the key is a bound of its keyspace.
+fn first_slot_from(bound: &[u8]) -> Option<u16> {
+    keys::slot_of(bound).map(|slot| slot.get() + u16::from(bound.len() > SLOT_PREFIX_BYTES))
 }
 
 #[tonic::async_trait]
@@ -107,6 +112,11 @@ impl Node for NodeAdapter {
     fn queue_id(&self, database: u32, slot: Slot) -> ShardQueueId {
         let shard = self.names.get(database as usize).and_then(|name| self.redis.shard_in(name, slot));
         ShardQueueId::new(database, shard.map_or(QueueShard::NewDatabase, QueueShard::Shard))
+    }
+
+    fn slots_of(&self, shard: ShardId) -> Range<u16> {
+        let view = self.redis.shared().view.load();
+        view.shard(shard).map_or(0..0, |shard| first_slot(shard)..first_slot_from(shard.range.end()).unwrap_or(SLOTS))
     }
 
     /// The cross-shard queue has no shard, so its rounds run on this node and read each key by a request.
@@ -125,9 +135,9 @@ impl Node for NodeAdapter {
         (shards.len() <= TRANSACTION_SHARDS_MAX).then_some(ShardQueueId::new(database, QueueShard::CrossShard))
     }
 
-    fn submit(&self, queue_id: ShardQueueId, job: Job) -> PendingJob {
-        panic_failpoint!("redis.submit", job);
-        self.redis.submitter.submit(queue_id, job)
+    fn submit(&self, queue_id: ShardQueueId, jobs: Vec<Job>) -> PendingJobs {
+        panic_failpoint!("redis.submit", jobs);
+        self.redis.submitter.submit(queue_id, jobs)
     }
 
     fn changes(&self, database: u32, key: &Bytes) -> BoxStream<'static, ()> {

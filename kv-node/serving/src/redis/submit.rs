@@ -20,7 +20,7 @@ use kv_redis::node::ShardQueueId;
 use kv_values::limits::LARGE_REQUEST_BYTES;
 
 pub(super) use self::deliver::slot_of;
-use self::job_batches::QueuedJob;
+use self::job_batches::QueuedJobs;
 pub(super) use self::job_batches::job_bytes;
 use super::execute::Executor;
 use super::queues::Queues;
@@ -37,7 +37,7 @@ pub(super) struct Submitter {
     /// Evaluates the job batches that stay on this node.
     executor: Arc<Executor>,
     /// Jobs that wait for the next job batch of their shard queue.
-    jobs: Queues<QueuedJob>,
+    jobs: Queues<QueuedJobs>,
     /// The size of the unfinished jobs of Redis connections. It only signals congestion, because the connections are
     /// charged for their requests.
     queued_bytes: Arc<AtomicUsize>,
@@ -72,11 +72,11 @@ impl Submitter {
         not_ready(if cause.is_empty() { "no leader responded in time" } else { &cause }, NO_LEADER_RETRY)
     }
 
-    /// Counts a job of a Redis connection, unless it is too large for this node.
-    fn count_queued(&self, bytes: usize) -> Result<CountedBytes, ServiceError> {
+    /// Counts jobs of a Redis connection, unless they are too large for this node.
+    fn count_queued(&self, jobs: usize, bytes: usize) -> Result<CountedBytes, ServiceError> {
         check_size(bytes, self.request_bytes.saturating_mul(LARGE_REQUESTS_FACTOR) / 2 + LARGE_REQUEST_BYTES as u64)?;
         // One large job must not throttle all pipelines.
-        Ok(CountedBytes::new(&self.queued_bytes, bytes.min(LARGE_REQUEST_BYTES) + JOB_STATE_BYTES))
+        Ok(CountedBytes::new(&self.queued_bytes, bytes.min(LARGE_REQUEST_BYTES) + jobs * JOB_STATE_BYTES))
     }
 
     fn shared(&self) -> &Arc<NodeShared> {

@@ -11,7 +11,7 @@ use kv_proto::ids::ShardId;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
 use kv_proto::slot::Slot;
 use kv_redis::node::{
-    Caller, Identity, Node, NodeInfo, PendingJob, QueueShard, ShardQueueId, ShardSlots, UserPermissions,
+    Caller, Identity, Node, NodeInfo, PendingJobs, QueueShard, Responses, ShardQueueId, ShardSlots, UserPermissions,
 };
 use kv_redis::{Frontend, Port};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -94,9 +94,10 @@ impl Node for Database {
         None
     }
 
-    fn submit(&self, _: ShardQueueId, job: Job) -> PendingJob {
+    fn submit(&self, _: ShardQueueId, jobs: Vec<Job>) -> PendingJobs {
         let (sender, pending) = tokio::sync::oneshot::channel();
-        sender.send(Ok(self.execute(job))).unwrap();
+        let first = jobs.into_iter().map(|job| self.execute(job)).collect();
+        sender.send(Ok(Responses { first, rest: None })).unwrap();
         pending
     }
 

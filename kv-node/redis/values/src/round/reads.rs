@@ -23,6 +23,9 @@ use crate::rows::Rows;
 /// How often a job is evaluated before it is deferred. The first attempt may use the keys of earlier jobs.
 const ATTEMPTS_MAX: usize = 2;
 
+/// Reading the clock costs a considerable part of a GET, so only one in this many checks the time limit.
+const GETS_PER_CLOCK_READING: usize = 8;
+
 /// Rows that are current at the time at which each is read.
 pub trait CurrentRows: Rows {
     /// Returns a number that grows before any change becomes readable.
@@ -47,13 +50,15 @@ pub fn evaluate_reads(
     let mut deferred = BTreeSet::new();
     let mut reply_bytes = 0;
     for job in jobs {
-        let answer = if deferred.contains(&job.connection) { None } else { reader.evaluate(job, guard) };
+        let key = key_of_get(job);
+        let answer = if deferred.contains(&job.connection) { None } else { reader.evaluate(job, key, guard) };
         match &answer {
             Some(answer) => reply_bytes += answer.reply.bytes(),
             None => _ = deferred.insert(job.connection),
         }
         answers.push(answer);
-        if reply_bytes >= ROUND_BYTES_MAX || began.elapsed() > ROUND_TIME_MAX {
+        let reads_clock = key.is_none() || answers.len().is_multiple_of(GETS_PER_CLOCK_READING);
+        if reply_bytes >= ROUND_BYTES_MAX || (reads_clock && began.elapsed() > ROUND_TIME_MAX) {
             break;
         }
     }
@@ -89,8 +94,8 @@ struct Reader {
 }
 
 impl Reader {
-    fn evaluate(&mut self, job: &Job, guard: Guard<'_>) -> Option<JobResponse> {
-        if let Some(key) = key_of_get(job) {
+    fn evaluate(&mut self, job: &Job, key_of_get: Option<&Bytes>, guard: Guard<'_>) -> Option<JobResponse> {
+        if let Some(key) = key_of_get {
             match guard(job, &mut || (get_plain_string(&*self.rows, key), false)) {
                 Some((Ok(answer), _)) => return Some(answer),
                 Some((Err(_), _)) => {}

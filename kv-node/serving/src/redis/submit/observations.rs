@@ -33,6 +33,19 @@ impl Submitter {
     pub(in crate::redis) fn record_query(&self, database: u32, job: &Job, response: &JobResponse, origin: Origin<'_>) {
         // The frontend repeats a blocked command, which must count only once.
         let is_sampled = response.wait.is_none() && rand::random_ratio(1, HEAT_ONE_IN);
+        if is_sampled || !is_ordinary(job, response) {
+            self.record_observations(database, job, response, is_sampled, origin);
+        }
+    }
+
+    fn record_observations(
+        &self,
+        database: u32,
+        job: &Job,
+        response: &JobResponse,
+        is_sampled: bool,
+        origin: Origin<'_>,
+    ) {
         let mut observed = observe(job, response);
         let batch = if is_batch(job) { keys_of(job) } else { Vec::new() };
         let crossing = Observation::cross_shard(&batch, !job.watched.is_empty());
@@ -59,7 +72,17 @@ impl Submitter {
     }
 }
 
-/// Returns a job's scans, conflicts and largest value. An ordinary job has none, and allocates nothing.
+/// Returns whether a job is certain to yield no observation.
+fn is_ordinary(job: &Job, response: &JobResponse) -> bool {
+    response.scans.is_empty() && job.watched.is_empty() && !is_batch(job) && !has_large_value(job, response)
+}
+
+fn has_large_value(job: &Job, response: &JobResponse) -> bool {
+    let mut words = job.commands.iter().flat_map(|command| &command.words);
+    words.any(|word| word.len() >= LARGE_VALUE_BYTES) || response.reply.bytes() >= LARGE_VALUE_BYTES
+}
+
+/// Returns a job's scans, conflicts and largest value.
 fn observe<'j>(job: &'j Job, response: &'j JobResponse) -> Vec<Observation<'j>> {
     let scans = response.scans.iter();
     let mut observed: Vec<_> =
@@ -67,8 +90,7 @@ fn observe<'j>(job: &'j Job, response: &'j JobResponse) -> Vec<Observation<'j>> 
     if matches!(response.reply, Reply::NullArray) {
         observed.extend(job.watched.iter().take(WATCHED_KEYS_MAX).map(|watched| Observation::conflict(&watched.key)));
     }
-    let mut words = job.commands.iter().flat_map(|command| &command.words);
-    if words.any(|word| word.len() >= LARGE_VALUE_BYTES) || response.reply.bytes() >= LARGE_VALUE_BYTES {
+    if has_large_value(job, response) {
         let replies = if job.is_transaction { elements(&response.reply) } else { slice::from_ref(&response.reply) };
         let sizes = job.commands.iter().zip(replies).flat_map(|(command, reply)| value_sizes(command, reply));
         observed.extend(Observation::large_value(sizes));
