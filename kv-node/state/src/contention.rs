@@ -1,5 +1,8 @@
-//! In-memory queues that order conflicting transactions. They are advisory: correctness does not depend on them.
+//! In-memory queues that order conflicting transactions, and the decisions of their waiters. They are advisory:
+//! correctness does not depend on them.
 
 pub mod retry_queue;
 pub mod reservations;
+pub mod coordinator_queue;
+pub mod lock_wait;
 pub mod lock_queue;

@@ -146,9 +146,12 @@ impl Replica {
             let count = self.command_length(remaining, per_command)?;
             let (operations, rest) = remaining.split_at(count);
             remaining = rest;
+            let keys: Vec<_> = operations.iter().map(expired_key).collect();
+            let priority = self.await_expired_keys(&keys).await;
             let begun = Instant::now();
             let command = Command { session: None, conditions: Vec::new(), operations: operations.to_vec() };
             self.propose(EncodedCommand::new(&command)).await?;
+            drop(priority);
             self.context.metrics.expired.inc_by(operations.len() as u64);
             // Leave capacity for other writes.
             let pause = begun.elapsed() / 4;
@@ -166,9 +169,7 @@ impl Replica {
             return Ok(count);
         }
         let view = self.view().map_err(|_| ProposeError::Stopped)?;
-        let keys = operations.iter().take(count).map(|operation| {
-            if let Operation::Collect { key, .. } | Operation::Release { key, .. } = operation { *key } else { &[] }
-        });
+        let keys = operations.iter().take(count).map(expired_key);
         off_async_threads(|| view.keys_within(keys, COMMAND_VALUE_BYTES_MAX)).map_err(|_| ProposeError::Stopped)
     }
 
@@ -185,6 +186,10 @@ impl Replica {
         let nothing = Command { session: None, conditions: Vec::new(), operations: Vec::new() };
         self.propose(EncodedCommand::new(&nothing)).await.map(drop)
     }
+}
+
+fn expired_key<'k>(operation: &Operation<'k>) -> &'k [u8] {
+    if let Operation::Collect { key, .. } | Operation::Release { key, .. } = *operation { key } else { &[] }
 }
 
 /// Sorts a backlog by key. Fewer keys rarely share blocks, and keep the order of their expiry.

@@ -6,15 +6,25 @@
 //!
 //! Not here: taking locks (`state_machine::transactions`); resolving abandoned transactions (kv-node, `serve::txn`).
 
+use std::iter;
+use std::time::Duration;
+
 use futures::future::OptionFuture;
 use kv_proto::timestamp::Timestamp;
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::{ReadError, Replica};
 use crate::command::Command;
-use crate::data_engine::{ReadKeys, ReadView, WaiterGuard, accesses, ranges};
+use crate::data_engine::{Access, ReadKeys, ReadView, WaiterGuard, accesses, ranges};
 use crate::metrics::{LockWaiter, WaitTimer};
 use crate::transaction::{TransactionId, UnresolvedTransaction};
+
+/// How long the deletion of expired keys waits for the transactions that lock one of them.
+const EXPIRY_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The deletion of expired keys does not wait for a transaction of this age, which is probably stuck.
+const STUCK_TRANSACTION_AGE_MS: u64 = 5000;
 
 /// How far the release of a transaction's locks has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +89,7 @@ impl Replica {
         self.locks.has_staged()
     }
 
-    /// Returns whether a multi-key read is waiting. It has priority over new prepares.
+    /// Returns whether a multi-key read, a split or an expiry is waiting. It has priority over new prepares.
     #[must_use]
     pub fn has_waiting_readers(&self) -> bool {
         self.locks.has_readers()
@@ -117,6 +127,33 @@ impl Replica {
             () = self.released(transactions) => LockRelease::Applied,
             Some(()) = OptionFuture::from(signal.as_deref().map(Notify::notified)) => LockRelease::Queued,
         }
+    }
+
+    /// Waits briefly until a command that deletes these expired keys can follow the release of the first locked one.
+    /// Until the guard is dropped, no transaction is handed that lock, which might otherwise never be free.
+    pub(super) async fn await_expired_keys(&self, keys: &[&[u8]]) -> Option<WaiterGuard<'_>> {
+        if self.is_unlocked() {
+            return None;
+        }
+        let now = self.context.clock.millis()?;
+        let ends_soon = |holder: &UnresolvedTransaction| {
+            !holder.is_staged && now.saturating_sub(holder.began.millis()) < STUCK_TRANSACTION_AGE_MS
+        };
+        let holders_of = |key: &[u8]| {
+            let holders = self.locks.holders(iter::once((key, Access::Write)), iter::empty());
+            let ids: Vec<_> = holders.iter().map(|holder| holder.id).collect();
+            (!ids.is_empty() && holders.iter().all(ends_soon)).then_some(ids)
+        };
+        let key = keys.iter().find(|key| holders_of(key).is_some())?;
+        let priority = self.read_first();
+        let released = async {
+            // The lock may have been handed off just before.
+            while let Some(holders) = holders_of(key)
+                && self.released_or_handed_off(&holders).await == LockRelease::Applied
+            {}
+        };
+        let _ = timeout(EXPIRY_LOCK_TIMEOUT, released).await;
+        Some(priority)
     }
 
     /// Lets the writes that wait for a transaction queue behind its finish step, which the caller has just proposed.

@@ -80,7 +80,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 31] = [
     row("shards", Standard, 380, Some((3, 10.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
     row("security", Standard, 390, Some((3, 10.0)), "insecure, secure and encrypted clusters"),
     row("redis", Standard, 950, Some((3, 8.0)), "the Redis port, gRPC, Valkey and Kvrocks, all with synced writes"),
-    row("transactions", Standard, 365, Some((3, 8.0)), "cross-shard and contended transactions, and snapshots"),
+    row("transactions", Standard, 420, Some((3, 8.0)), "cross-shard and contended transactions, and snapshots"),
     row("nodes", Standard, 285, Some((3, 10.0)), "puts, gets and a mix on 3, 6 and 9 nodes"),
     row("light", Standard, 55, Some((3, 4.0)), "1,000 gets per second on one shard and on 300 shards"),
     row("limits", Standard, 25, Some((3, 1.0)), "machine limits: fsync, RocksDB and gRPC on their own"),

@@ -156,7 +156,6 @@ impl Results {
     }
 
     /// Empty if it was not measured.
-    #[cfg(test)]
     pub(crate) fn rounds(&self, load: &str, measure: &str, system: &str) -> &[f64] {
         self.rows.iter().find(|row| row.is(load, measure, system)).map_or(&[], |row| &row.rounds)
     }

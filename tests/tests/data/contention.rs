@@ -6,6 +6,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use kv_client::Consistency;
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
+use kv_proto::pb::v1::condition::Expected;
+use kv_proto::pb::v1::write_operation::Operation;
+use kv_proto::pb::v1::{BatchWriteRequest, Condition, DeleteOperation, RequestHeader, WriteOperation};
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tier::{HANG_TIMEOUT, choose};
@@ -18,7 +23,10 @@ const RECENT: Consistency = Consistency::Stale { max: Duration::from_millis(1) }
 const OVERTAKING_MAX: usize = 25 * WRITERS;
 
 /// Runs a request, and fails if too many transactions commit meanwhile.
-async fn is_served<T>(commits: &AtomicUsize, request: impl IntoFuture<Output = kv_client::Result<T>>) -> Result<()> {
+async fn is_served<T, E>(commits: &AtomicUsize, request: impl IntoFuture<Output = Result<T, E>>) -> Result<()>
+where
+    anyhow::Error: From<E>,
+{
     let before = commits.load(Ordering::Relaxed);
     request.await?;
     let overtaking = commits.load(Ordering::Relaxed) - before;
@@ -53,6 +61,49 @@ async fn a_key_that_transactions_keep_locked_serves_other_requests() -> Result<(
             let on_any_replica = other.batch_get(KEYS).consistency(RECENT);
             is_served(&commits, on_any_replica).await.context("get with bounded staleness")?;
             is_served(&commits, other.snapshot()).await.context("snapshot")?;
+        }
+        is_done.store(true, Ordering::Relaxed);
+        Ok(())
+    };
+    tokio::try_join!(try_join_all((0..WRITERS).map(&write)), compete)?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_range_in_which_transactions_keep_a_key_locked_serves_conditions() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let ordered = CreateKeyspaceRequest {
+        name: "ordered".to_owned(),
+        kind: KeyspaceKind::Range.into(),
+        split_keys: vec!["m".into()],
+        ..CreateKeyspaceRequest::default()
+    };
+    cluster.admin().await?.create_keyspace(ordered).await?;
+    let keyspace = cluster.client().await?.keyspace("ordered");
+    keyspace.batch().put("b", "0").put("y", "0").timeout(HANG_TIMEOUT).await?;
+    let mut node = raw::kv(&cluster.node(1).address()).await?;
+
+    let commits = AtomicUsize::new(0);
+    let is_done = AtomicBool::new(false);
+    let write = async |_| {
+        while !is_done.load(Ordering::Relaxed) {
+            keyspace.batch().delete("b").delete("y").timeout(HANG_TIMEOUT).await?;
+            commits.fetch_add(1, Ordering::Relaxed);
+        }
+        anyhow::Ok(())
+    };
+    let compete = async {
+        let delete = |key: &'static str| WriteOperation {
+            operation: Some(Operation::Delete(DeleteOperation { key: key.into() })),
+        };
+        // The second batch is a transaction itself.
+        for key in ["d", "x"].into_iter().cycle().take(choose(10, 100)) {
+            let request = BatchWriteRequest {
+                header: raw::header().map(|header| RequestHeader { keyspace: "ordered".to_owned(), ..header }),
+                conditions: vec![Condition { key: "a".into(), expected: Some(Expected::NoOthersBefore("c".into())) }],
+                operations: vec![delete(key)],
+            };
+            is_served(&commits, node.batch_write(request)).await.context(key)?;
         }
         is_done.store(true, Ordering::Relaxed);
         Ok(())

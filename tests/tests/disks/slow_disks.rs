@@ -8,12 +8,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use kv_client::{Client, Keyspace};
+use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::admin::v1::{
     CreateKeyspaceRequest, KeyspaceKind, ReplicaStatus, SetBalanceRequest, TransferLeaderRequest, UpdateKeyspaceRequest,
 };
-use kv_proto::pb::v1::{Consistency, GetRequest, ReadOptions};
+use kv_proto::pb::v1::write_operation::Operation;
+use kv_proto::pb::v1::{
+    BatchWriteRequest, Consistency, GetRequest, PutOperation, ReadOptions, RequestHeader, WriteOperation,
+};
 use kv_tests::clients::admin::{Admin, with_change_timeout};
 use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
@@ -232,6 +236,50 @@ async fn transactions_on_the_same_keys_keep_their_queue_while_commits_are_slow()
     try_join_all((0..QUEUED).map(&write)).await?;
     let commands = (nodes.cluster.counter_total("kv_commands_total").await? - before) / (QUEUED * TRANSACTIONS_EACH);
     ensure!(commands <= COMMANDS_EACH_MAX, "{commands} commands per transaction");
+    nodes.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_that_cannot_commit_in_time_are_refused_before_they_prepare() -> Result<()> {
+    /// A commit takes two syncs, so no machine commits a quarter of them in time.
+    const CALLERS: usize = 200;
+    let directory = tempfile::tempdir()?;
+    let nodes = SlowCluster::start(Settings::default(), directory.path()).await?;
+    let (keyspace, [first, second]) = nodes.sharded_keyspace().await?;
+    let node = raw::kv(&nodes.cluster.node(1).address()).await?;
+    nodes.slow_down_all(Duration::from_millis(30))?;
+
+    let own_key = |number: usize| format!("caller/{number}");
+    let write = async |number| {
+        let put = |key: String| WriteOperation {
+            operation: Some(Operation::Put(PutOperation { key: key.into(), ..Default::default() })),
+        };
+        let request = BatchWriteRequest {
+            header: Some(RequestHeader { keyspace: "sharded".to_owned(), timeout_ms: 3000, ..Default::default() }),
+            conditions: Vec::new(),
+            operations: [first.to_owned(), second.to_owned(), own_key(number)].map(put).into(),
+        };
+        node.clone().batch_write(request).await.map_err(|status| ServiceError::from_status(&status))
+    };
+    let results = join_all((0..CALLERS).map(&write)).await;
+    let mut prepared = 0;
+    for outcome in ["committed", "yielded", "failed"] {
+        prepared += nodes.cluster.counter_total(&format!("kv_transactions_total{{outcome=\"{outcome}\"}}")).await?;
+    }
+    let errors = || results.iter().filter_map(|result| result.as_ref().err());
+    let refused = errors().filter(|error| matches!(error, ServiceError::Locked { .. })).count();
+    let unknown = errors().filter(|error| error.outcome() == Outcome::Unknown).count();
+    ensure!(
+        refused >= CALLERS / 2 && prepared <= CALLERS as u64 / 2 && unknown <= CALLERS / 10,
+        "{refused} were refused, {prepared} began to prepare, and {unknown} have an unknown outcome"
+    );
+
+    nodes.disks.iter().try_for_each(BadDisk::disarm)?;
+    for (number, result) in results.iter().enumerate() {
+        let is_applied = keyspace.get(own_key(number)).await?.is_some();
+        let is_unknown = result.as_ref().is_err_and(|error| error.outcome() == Outcome::Unknown);
+        ensure!(is_unknown || is_applied == result.is_ok(), "caller {number} got {result:?}");
+    }
     nodes.finish().await
 }
 

@@ -2,18 +2,20 @@
 //!
 //! All shard leaders use the same order, so two transactions that need the same keys rarely lock one each and deadlock.
 //! The queue is advisory and in one node's memory: correctness does not depend on it. An ordinary write that has lost
-//! a lock to a transaction joins it too, with the keys of its conditions and changes.
+//! a lock to a transaction joins it too. Any write that has lost a lock also claims the keys and ranges of its
+//! conditions.
 //!
-//! Invariants: dropping a ticket leaves the queue; keys that a transaction only reads delay no other transaction.
+//! Invariants: dropping a ticket leaves the queue; a claim on a condition delays only transactions that change its keys.
 //!
-//! Not here: the locks (kv-raft); resolving a transaction that holds locks too long (`serve::txn`).
+//! Not here: the locks (kv-raft); how a write waits (`lock_wait`); bounding the queue (`coordinator_queue`).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_proto::key_range::KeyRange;
 use kv_raft::transaction::TransactionId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -35,12 +37,35 @@ struct TicketState {
     is_proposed: AtomicBool,
 }
 
+/// The encoded keys and ranges that a write only reads.
+#[derive(Default)]
+pub struct ReadSet {
+    /// The keys of its conditions.
+    pub keys: BTreeSet<Bytes>,
+    /// The ranges of its conditions.
+    pub ranges: Vec<KeyRange>,
+}
+
+impl ReadSet {
+    fn contains(&self, key: &[u8]) -> bool {
+        self.keys.contains(key) || self.ranges.iter().any(|range| range.contains(key))
+    }
+}
+
+/// A ticket's claim on its conditions.
+struct Reader {
+    age: TransactionAge,
+    reads: ReadSet,
+    state: Arc<TicketState>,
+}
+
 /// The transactions that wait for locks on this node, by key and age.
 #[derive(Default)]
 pub struct LockQueue {
     /// Number of tickets.
     count: AtomicUsize,
     by_key: Mutex<HashMap<Bytes, Line>>,
+    readers: Mutex<Vec<Reader>>,
     left: Notify,
 }
 
@@ -49,6 +74,7 @@ pub struct LockTicket<'q> {
     queue: &'q LockQueue,
     age: TransactionAge,
     keys: Vec<Bytes>,
+    has_claimed_reads: bool,
     state: Arc<TicketState>,
 }
 
@@ -62,7 +88,7 @@ impl LockQueue {
             by_key.entry(key.clone()).or_default().entry(age).or_default().push(Arc::clone(&state));
         }
         self.count.fetch_add(1, Ordering::AcqRel);
-        LockTicket { queue: self, age, keys, state }
+        LockTicket { queue: self, age, keys, has_claimed_reads: false, state }
     }
 
     /// Returns the oldest transaction queued for any of `keys`, if it is older than `age`.
@@ -74,12 +100,40 @@ impl LockQueue {
         let first = keys.filter_map(|key| by_key.get(key)?.keys().next().copied()).min();
         first.filter(|first| *first < age)
     }
+
+    /// Returns the oldest write that has claimed a condition on any of the `changed` keys, if it is older than `age`.
+    pub fn older_reader(&self, age: TransactionAge, changed: &[Bytes]) -> Option<TransactionAge> {
+        if self.count.load(Ordering::Acquire) == 0 {
+            return None;
+        }
+        self.readers.lock().iter().filter(|reader| reader.precedes(age, changed)).map(|reader| reader.age).min()
+    }
+
+    /// Returns a future that completes when any ticket is dropped after this call.
+    pub fn left(&self) -> Notified<'_> {
+        self.left.notified()
+    }
+}
+
+impl Reader {
+    fn precedes(&self, age: TransactionAge, changed: &[Bytes]) -> bool {
+        self.age < age && changed.iter().any(|key| self.reads.contains(key))
+    }
 }
 
 impl LockTicket<'_> {
-    /// Returns a future that completes when any ticket is dropped after this call.
-    pub fn left(&self) -> Notified<'_> {
-        self.queue.left.notified()
+    /// Makes younger transactions yield if they change the keys that this write reads. Only the first call counts.
+    pub fn claim_reads(&mut self, reads: impl FnOnce() -> ReadSet) {
+        if std::mem::replace(&mut self.has_claimed_reads, true) {
+            return;
+        }
+        let mut reads = reads();
+        for key in &self.keys {
+            reads.keys.remove(key);
+        }
+        if !(reads.keys.is_empty() && reads.ranges.is_empty()) {
+            self.queue.readers.lock().push(Reader { age: self.age, reads, state: Arc::clone(&self.state) });
+        }
     }
 
     /// Returns the oldest transaction that is ahead of this ticket for any of its keys.
@@ -93,12 +147,17 @@ impl LockTicket<'_> {
         self.state.is_proposed.store(is_proposed, Ordering::Release);
     }
 
-    /// Returns whether an older write of one of the ticket's keys is on its way through the log.
+    /// Returns whether an older write that changes or reads one of the ticket's keys is on its way through the log.
     #[must_use]
     pub fn is_behind_proposal(&self) -> bool {
+        let is_proposed = |state: &TicketState| state.is_proposed.load(Ordering::Acquire);
+        let reads_first = |reader: &Reader| is_proposed(&reader.state) && reader.precedes(self.age, &self.keys);
+        if self.queue.readers.lock().iter().any(reads_first) {
+            return true;
+        }
         let by_key = self.queue.by_key.lock();
         let older = self.keys.iter().filter_map(|key| by_key.get(key)).flat_map(|line| line.range(..self.age));
-        older.flat_map(|(_, tickets)| tickets).any(|state| state.is_proposed.load(Ordering::Acquire))
+        older.flat_map(|(_, tickets)| tickets).any(|state| is_proposed(state))
     }
 
     /// Waits until the ticket is the first for all its keys, or until the same transaction has been the first for
@@ -113,6 +172,9 @@ impl LockTicket<'_> {
 
 impl Drop for LockTicket<'_> {
     fn drop(&mut self) {
+        if self.has_claimed_reads {
+            self.queue.readers.lock().retain(|reader| !Arc::ptr_eq(&reader.state, &self.state));
+        }
         let mut by_key = self.queue.by_key.lock();
         for key in &self.keys {
             if let Some(waiting) = by_key.get_mut(key) {
@@ -183,6 +245,23 @@ mod tests {
         drop(queue.enter((3, None), once(b"b".as_slice())));
         sleep(STALL_TIMEOUT * 2).await;
         assert!(poll!(front).is_ready());
+    }
+
+    #[test]
+    fn a_claim_on_conditions_delays_only_younger_writers_of_their_keys() {
+        let queue = LockQueue::default();
+        let mut reader = queue.enter((5, None), once(b"own".as_slice()));
+        reader.claim_reads(|| ReadSet { keys: ["x".into()].into(), ranges: vec![KeyRange::new("a", "c").unwrap()] });
+        let yields = |began, key: &'static str| queue.older_reader((began, None), &[key.into()]).is_some();
+        assert_eq!(["a", "b", "c", "x", "y"].map(|key| yields(6, key)), [true, true, false, true, false]);
+        assert!(!yields(5, "b") && !yields(4, "b"));
+        assert_eq!(queue.older((6, None), once(b"x".as_slice())), None, "other readers need not yield");
+        let writer = queue.enter((6, None), once(b"b".as_slice()));
+        assert!(!writer.is_behind_proposal());
+        reader.set_proposed(true);
+        assert!(writer.is_behind_proposal());
+        drop(reader);
+        assert!(!yields(6, "b"));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use kv_proto::ids::{ClientId, Sequence};
 use kv_proto::timestamp::Timestamp;
 
 use super::*;
-use crate::command::{Reply, SessionTag};
+use crate::command::{Expiry, Reply, SessionTag};
 use crate::replica::LockRelease;
 use crate::transaction::{Commit, Step, encode_participants};
 
@@ -42,5 +42,41 @@ async fn a_write_that_is_handed_a_lock_shares_the_entry_that_releases_it() {
     finish.await.unwrap();
     assert_eq!(applied(), before + 1);
     assert_eq!(replica.view().unwrap().get(b"key").unwrap().unwrap().value, "waiter");
+    end(context, replica).await;
+}
+
+#[tokio::test]
+async fn the_deletion_of_an_expired_key_has_priority_until_its_lock_is_released() {
+    let directory = tempfile::tempdir().unwrap();
+    let context = context(&engines(directory.path()), &Timing::default());
+    context.follow_level(NEWEST, NEWEST).await.unwrap();
+    let replica = lead(&context).await;
+    let tag = SessionTag { client: ClientId(1), sequence: Sequence(1), lowest_unfinished: Sequence(1) };
+    let participants = encode_participants(&[ShardId(99), replica.shard()]);
+    let propose = |session, operations| {
+        replica.propose(EncodedCommand::new(&Command { session, conditions: Vec::new(), operations }))
+    };
+    // Far in the future, so that the leader does not delete the key by itself, and the holder never counts as stuck.
+    let later = Timestamp::from_millis(replica.stamp().unwrap().millis() + HOUR.as_millis() as u64);
+    propose(None, vec![Operation::PutUntil { key: b"key", value: b"v", expiry: Expiry::At(later.millis()) }])
+        .await
+        .unwrap();
+    let prepare = Step::Prepare { participants: &participants, began: later, latest: Timestamp::MAX };
+    propose(Some(tag), vec![Operation::Step(prepare), Operation::Delete { key: b"key" }]).await.unwrap();
+
+    assert!(replica.await_expired_keys(&[b"other"]).now_or_never().unwrap().is_none());
+    let applied = || replica.view().unwrap().applied().unwrap().index;
+    let before = applied();
+    let operations = [Operation::Collect { key: b"key", expired: later }];
+    let mut deletion = Box::pin(replica.collect(&operations, 1));
+    assert!((&mut deletion).now_or_never().is_none());
+    assert!(replica.has_waiting_readers());
+    let mut abort = Box::pin(propose(Some(tag), vec![Operation::Step(Step::Finish { commit: None })]));
+    assert!((&mut abort).now_or_never().is_none());
+    replica.hand_off_locks(tag.transaction());
+    deletion.await.unwrap();
+    abort.await.unwrap();
+    assert_eq!(applied(), before + 1);
+    assert!(!replica.has_waiting_readers());
     end(context, replica).await;
 }

@@ -6,13 +6,16 @@
 //! Invariants: a commit is reported only if all participants have prepared; "not applied" is reported only if one
 //! participant never will.
 //!
-//! Not here: the protocol's correctness argument (`kv_raft::transaction`); dividing a batch (`requests::parts`); the
-//! second phase (`resolve`).
+//! Not here: the protocol's correctness argument (`kv_raft::transaction`); dividing a batch (`requests::parts`);
+//! admission control (`contention::coordinator_queue`); the second phase (`resolve`).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kv_node_state::contention::coordinator_queue::{Contended, CoordinatorTicket, Priority};
 use kv_node_state::errors::{cause, deadline as late, internal, no_time, outcome_unknown, range_changed, yielded};
+use kv_node_state::router::Space;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::levels::TRANSACTIONS;
@@ -106,6 +109,7 @@ impl Server {
         }
         let parts = parts(request, &routing, &space)?;
         let cipher = if counters::has_adds(request) { self.shared.cipher(space.id.0)? } else { None };
+        let _ticket = self.admit_transaction(header, &space, &parts, deadline).await?;
         let PrepareOutcome { verdict, transaction, began, seen, sums } =
             Box::pin(self.try_to_commit(header, &parts, deadline)).await?;
         let mut succeeded = false;
@@ -126,6 +130,31 @@ impl Server {
         }
         let BatchWriteResponse { header, commit_timestamp, deleted, .. } = done;
         Ok(Response::Transact(TransactResponse { header, succeeded, commit_timestamp, deleted }))
+    }
+
+    /// Waits behind this node's other transactions on the same keys. No participant hears of a refused attempt, so the
+    /// client may repeat it under the same sequence.
+    async fn admit_transaction(
+        &self,
+        header: &RequestHeader,
+        space: &Space,
+        parts: &[(ShardId, TransactionPart)],
+        deadline: Instant,
+    ) -> Result<CoordinatorTicket<'_>, ServiceError> {
+        let mut keys = BTreeSet::new();
+        for (_, part) in parts {
+            let operations = part.operations.iter().chain(part.otherwise.iter().flatten());
+            keys.extend(operations.map(|operation| space.encode(operation.key())));
+        }
+        let priority = match (header.reserve, header.began) {
+            (0, 0) => Priority::New,
+            (0, _) => Priority::Aborted,
+            _ => Priority::Reserved,
+        };
+        self.coordinator.queue.admit(keys, priority, deadline).await.map_err(|Contended { key, retry_after }| {
+            let shard = self.shared.view.load().shard_of_key(&key).map(|shard| shard.id());
+            shard.map_or_else(range_changed, |shard| ServiceError::Locked { shard, retry_after })
+        })
     }
 
     /// Pins one timestamp in all shards of a keyspace, at which none of them has a write in progress.
@@ -160,7 +189,7 @@ impl Server {
     }
 
     /// Returns whether this node can reach a quorum of every participant.
-    pub(super) fn have_quorum(&self, participants: impl Iterator<Item = ShardId>) -> bool {
+    pub(crate) fn have_quorum(&self, participants: impl Iterator<Item = ShardId>) -> bool {
         let view = self.shared.view.load();
         let answers = |node| self.shared.host.context().transport().alive(node);
         let mut shards = participants.filter_map(|shard| view.shard(shard));

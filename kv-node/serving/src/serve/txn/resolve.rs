@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kv_client::latest::Lane;
 use kv_node_base::log;
+use kv_node_state::contention::coordinator_queue::CoordinatorQueue;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::pb::v1::{ParticipateRequest, ParticipateResponse, TransactionState, TransactionStep};
@@ -56,6 +57,7 @@ const STEP_BACKOFF: Duration = Duration::from_millis(20);
 pub(in crate::serve) struct Coordinator {
     /// Issues sequence numbers for batches without a client session.
     pub(super) sequencer: Arc<Lane>,
+    pub(super) queue: CoordinatorQueue,
     /// The transactions that this node is resolving.
     resolving: Mutex<HashSet<TransactionId>>,
     pub(super) heartbeats: Heartbeats,
@@ -67,7 +69,14 @@ impl Coordinator {
     pub(in crate::serve) fn new() -> Self {
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
-        Self { sequencer: Lane::new(), resolving: Mutex::default(), heartbeats: Heartbeats::default(), tasks, stop }
+        Self {
+            sequencer: Lane::new(),
+            queue: CoordinatorQueue::default(),
+            resolving: Mutex::default(),
+            heartbeats: Heartbeats::default(),
+            tasks,
+            stop,
+        }
     }
 
     /// Runs work that outlives its request, until the node shuts down.

@@ -10,20 +10,26 @@
 //! Wound-wait breaks deadlocks: after a short wait, an older transaction forces the resolution of a younger lock
 //! holder.
 //!
-//! Not here: the reservations and queues themselves (`contention`); enforcing locks (the state machine in kv-raft).
+//! Not here: the reservations, the queues and the decisions of a wait (`contention`); enforcing locks (the state machine
+//! in kv-raft).
 
 use std::time::Duration;
 use std::{iter, mem};
 
-use kv_node_state::contention::lock_queue::{LockTicket, TransactionAge};
+use bytes::Bytes;
+use kv_node_state::contention::lock_queue::{LockTicket, ReadSet, TransactionAge};
+use kv_node_state::contention::lock_wait::{
+    Claim, Holders, LockWait, Observation, OlderWaiter, STALL_TIMEOUT, Step, WaitingWrite, Wakeup, WriteKind,
+};
 use kv_node_state::contention::reservations::RESERVATION_TTL;
 use kv_node_state::errors;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
+use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1::TransactionStep;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::timestamp::Timestamp;
-use kv_raft::command::Command;
+use kv_raft::command::{Command, Expected};
 use kv_raft::data_engine::WaiterGuard;
 use kv_raft::metrics::LockWaiter;
 use kv_raft::replica::LockRelease;
@@ -34,11 +40,6 @@ use super::heartbeats::is_heartbeat;
 use crate::requests::{self, Keys, counters, validate};
 use crate::serve::{LocalTarget, Server, pacing};
 
-/// How long a transaction waits for a younger lock holder, plus [`ROUND_TRIPS`] round trips, before it resolves the
-/// holder. The two may be deadlocked.
-const WAIT_FOR_YOUNGER: Duration = Duration::from_millis(20);
-const ROUND_TRIPS: u32 = 4;
-
 /// Maximum time that a write waits for other transactions' reservations.
 const RESERVATION_WAIT_MAX: Duration = Duration::from_millis(200);
 
@@ -46,19 +47,14 @@ const RESERVATION_WAIT_MAX: Duration = Duration::from_millis(200);
 const READER_WAIT_MAX: Duration = Duration::from_millis(50);
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Locks are not handed to transactions at the start of each period. Otherwise a busy key would never be free for work
-/// that has no place in the lock queue, such as conditions on a range and the deletion of expired keys.
-const HANDOFF_PERIOD_MS: u64 = 127;
-const HANDOFF_PAUSE_MS: u64 = 20;
-
 /// The state of one write across its calls to [`Server::wait`].
 ///
 /// Keep it until the write has been applied, so that the next transaction in the lock queue finds the lock taken.
 #[derive(Default)]
 pub(in crate::serve) struct Waiter<'q> {
     is_retry: bool,
-    /// When the write first had to try again for its locks.
-    retried_at: Option<Timestamp>,
+    /// When an ordinary write first joined the queue, which is its age there.
+    queued_at: Option<Timestamp>,
     ticket: Option<LockTicket<'q>>,
     /// Keeps the entry of a lock handoff from waiting for a commit group.
     handoff: Option<WaiterGuard<'q>>,
@@ -91,12 +87,15 @@ impl Server {
         if !is_retry && !self.shared.reservations.is_empty() {
             Box::pin(self.await_reservations(request, keys, deadline)).await;
         }
-        if is_retry {
-            waiter.ticket.iter().for_each(|ticket| ticket.set_proposed(false));
-            waiter.retried_at = waiter.retried_at.or_else(|| self.shared.clock.stamp());
-        }
+        waiter.ticket.iter().for_each(|ticket| ticket.set_proposed(false));
         if !target.replica.is_unlocked() || self.must_yield(target, request, keys) {
-            Box::pin(self.await_locks(target, request, keys, deadline, waiter)).await?;
+            let write = WaitingWrite {
+                kind: kind(request),
+                has_adds: counters::has_adds(request),
+                deadline,
+                round_trip: self.shared.host.context().transport().farthest(),
+            };
+            Box::pin(self.await_locks(target, request, keys, LockWait::new(write, is_retry), waiter)).await?;
         }
         waiter.ticket.iter().for_each(|ticket| ticket.set_proposed(true));
         Ok(())
@@ -112,23 +111,19 @@ impl Server {
 
     /// Returns whether a blocked read or an older transaction has priority over the request.
     fn must_yield(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
-        Self::must_let_read(target, request) || self.older(target, request, keys).is_some()
+        is_prepare(request) && target.replica.has_waiting_readers() || self.older(target, request, keys).is_some()
     }
 
     /// Returns the older waiter that the request must yield to, and for how long. That is a snapshot queued for this
-    /// shard, or else a transaction queued to change one of the request's keys.
+    /// shard, or else a write that conflicts with the request.
     fn older(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> Option<(TransactionAge, Duration)> {
         let own = age(request).filter(|_| !is_snapshot(request))?;
         let queue = &self.shared.lock_queue;
         if let Some(snapshot @ (began, _)) = queue.older(own, iter::once(whole_shard(target.shard.id()).as_slice())) {
             return Some((snapshot, self.snapshot_grace(self.time_since(Timestamp(began)))));
         }
-        queue.older(own, keys.iter()).map(|older| (older, WAIT_FOR_YOUNGER))
-    }
-
-    /// Returns whether the request is a prepare that must yield to a blocked multi-key read.
-    fn must_let_read(target: &LocalTarget, request: &Request) -> bool {
-        is_prepare(request) && target.replica.has_waiting_readers()
+        let older = queue.older(own, keys.iter()).or_else(|| queue.older_reader(own, changed_keys(request, keys)));
+        older.map(|older| (older, STALL_TIMEOUT))
     }
 
     /// Returns whether another transaction has reserved one of the write's keys.
@@ -158,37 +153,6 @@ impl Server {
         }
     }
 
-    /// Returns whether a waiting write may be proposed right behind the step that releases its locks.
-    fn accepts_handoff(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
-        if counters::has_adds(request) {
-            // An add first reads the value that the holder has yet to write.
-            false
-        } else if is_prepare(request) {
-            let is_paused = self.shared.clock.millis_or_wall() % HANDOFF_PERIOD_MS < HANDOFF_PAUSE_MS;
-            !is_paused && !self.must_yield(target, request, keys)
-        } else {
-            true
-        }
-    }
-
-    /// Queues a request that prepares a transaction for the keys that it changes. An ordinary write is queued for all its
-    /// keys once it has had to try again, or later transactions could starve it.
-    fn enter_queue(
-        &self,
-        target: &LocalTarget,
-        request: &Request,
-        keys: &Keys,
-        retried_at: Option<Timestamp>,
-    ) -> Option<LockTicket<'_>> {
-        let Request::Participate(part) = request else {
-            return retried_at.map(|at| self.shared.lock_queue.enter((at.0, None), keys.iter()));
-        };
-        // A snapshot needs the whole shard free of writers, so all younger transactions queue behind it.
-        let shard = whole_shard(target.shard.id());
-        let wanted = keys.iter().skip(part.conditions.len()).chain(is_snapshot(request).then_some(shard.as_slice()));
-        age(request).map(|age| self.shared.lock_queue.enter(age, wanted))
-    }
-
     /// Waits until no prepared transaction locks the write's keys, oldest waiter first. Forces the resolution of
     /// holders that take too long.
     async fn await_locks<'q>(
@@ -196,98 +160,163 @@ impl Server {
         target: &'q LocalTarget,
         request: &Request,
         keys: &Keys,
-        deadline: Instant,
-        Waiter { ticket, retried_at, handoff, .. }: &mut Waiter<'q>,
+        mut wait: LockWait,
+        waiter: &mut Waiter<'q>,
     ) -> Result<(), ServiceError> {
-        let mut since = Instant::now();
         if is_prepare(request) {
-            let is_staged = matches!(request, Request::Participate(part) if is_staged(&part.participants));
-            if !target.replica.has_room_to_prepare(is_staged) {
-                return Err(errors::overloaded("the shard's table of transactions"));
-            }
-            while Self::must_let_read(target, request) && since.elapsed() < READER_WAIT_MAX {
-                sleep(READER_POLL_INTERVAL).await;
-            }
+            Self::admit_prepare(target, request).await?;
         }
-        let round_trip = self.shared.host.context().transport().farthest();
-        // A snapshot or an ordinary write that waits for a transaction which cannot end soon must not hold up other
-        // transactions meanwhile.
-        let mut leaves_queue = false;
-        // The older waiter to yield to, and until when. The wait is bounded because that waiter may be blocked on other
-        // keys.
-        let mut ahead: Option<(TransactionAge, Instant)> = None;
-        let start_timer = || target.replica.time_lock_wait(LockWaiter::Write);
+        self.update_ticket(target, request, keys, wait.claim(), waiter);
         let mut timer = None;
-        if ticket.is_none() {
-            *ticket = self.enter_queue(target, request, keys, *retried_at);
-        }
-        // The time spent behind a stalled queue, which counts towards the next wait.
-        let mut stalled_for = Duration::ZERO;
-        // Only the first transaction of an advancing queue watches the locks. Snapshots and ordinary writes can
-        // proceed together.
-        let takes_turns = is_prepare(request) && !is_snapshot(request);
-        if let Some(queued) = ticket.as_ref().filter(|queued| takes_turns && queued.ahead().is_some()) {
-            timer = Some(start_timer());
-            let _waiter = target.replica.count_lock_waiter();
-            let _ = timeout_at(deadline, queued.await_front(WAIT_FOR_YOUNGER)).await;
-            stalled_for = queued.ahead().map_or(Duration::ZERO, |_| WAIT_FOR_YOUNGER);
-            since = Instant::now();
-        }
+        let mut wakeup = Wakeup::Arrived;
         loop {
-            let waited_before = std::mem::take(&mut stalled_for);
-            let after = |wait: Duration| Instant::now() + wait.saturating_sub(waited_before);
-            if leaves_queue {
-                *ticket = None;
-            } else if ticket.is_none() {
-                *ticket = self.enter_queue(target, request, keys, *retried_at);
-            }
-            // Subscribe before checking, so that no departure from the queue is missed.
-            let left = ticket.as_ref().map(LockTicket::left);
+            // Subscribe before observing, so that no departure from the queue is missed.
+            let departure = self.shared.lock_queue.left();
             let holders = holders(target, request, keys)?;
-            let ids: Vec<_> = holders.iter().map(|holder| holder.id).collect();
-            if ids.is_empty() {
-                let Some((left, (older, wait))) = left.zip(self.older(target, request, keys)) else { return Ok(()) };
-                timer.get_or_insert_with(start_timer);
-                let known = ahead.filter(|(known, _)| *known == older);
-                let (_, until) = *ahead.insert(known.unwrap_or_else(|| (older, after(wait))));
-                if timeout_at(deadline.min(until), left).await.is_err() {
-                    if Instant::now() >= deadline {
-                        return Err(errors::locked(target.shard.id()));
-                    }
-                    // A slow commit is no stall. All waiters would be proposed behind it, and lock the shards in
-                    // different orders.
-                    if !ticket.as_ref().is_some_and(LockTicket::is_behind_proposal) {
-                        return Ok(());
-                    }
-                    ahead = None;
-                }
-                since = Instant::now();
-                continue;
-            }
-            timer.get_or_insert_with(start_timer);
-            leaves_queue = !takes_turns
-                && (holders.iter().any(|holder| holder.is_staged)
-                    || !self.have_quorum(holders.iter().flat_map(|holder| holder.participants.iter().copied())));
-            let until = deadline.min(after(WAIT_FOR_YOUNGER + round_trip * ROUND_TRIPS));
-            if let Ok(release) = timeout_at(until, target.replica.released_or_handed_off(&ids)).await {
-                if release == LockRelease::Queued && self.accepts_handoff(target, request, keys) {
-                    *handoff = Some(target.replica.count_lock_waiter());
+            let step = wait.decide(wakeup, &self.observe_locks(target, request, keys, &holders, waiter));
+            self.update_ticket(target, request, keys, wait.claim(), waiter);
+            let mut start_timer = || {
+                timer.get_or_insert_with(|| target.replica.time_lock_wait(LockWaiter::Write));
+            };
+            wakeup = match step {
+                Step::Propose => return Ok(()),
+                Step::ProposeBehindFinish => {
+                    waiter.handoff = Some(target.replica.count_lock_waiter());
                     return Ok(());
                 }
-                *retried_at = retried_at.or_else(|| self.shared.clock.stamp());
-                since = Instant::now();
-                continue;
-            }
-            if Instant::now() >= deadline {
-                return Err(errors::locked(target.shard.id()));
-            }
-            let waited = since.elapsed();
-            let is_overdue =
-                |holder: &UnresolvedTransaction| waited >= self.grace(holder, waited) + round_trip * ROUND_TRIPS;
-            let to_end = holders.iter().filter(|holder| is_overdue(holder) || is_older(request, holder));
-            to_end.for_each(|holder| self.spawn_recovery(holder));
+                Step::Refuse => return Err(errors::locked(target.shard.id())),
+                Step::AwaitFront { until } => {
+                    start_timer();
+                    let _waiter = target.replica.count_lock_waiter();
+                    if let Some(ticket) = &waiter.ticket {
+                        let _ = timeout_at(until, ticket.await_front(STALL_TIMEOUT)).await;
+                    }
+                    Wakeup::QueueAdvancedOrStalled
+                }
+                Step::AwaitDeparture { until } => {
+                    start_timer();
+                    timeout_at(until, departure).await.map_or(Wakeup::TimedOut, |()| Wakeup::Departure)
+                }
+                Step::AwaitRelease { until, blocked_since } => {
+                    start_timer();
+                    let ids: Vec<_> = holders.iter().map(|holder| holder.id).collect();
+                    match timeout_at(until, target.replica.released_or_handed_off(&ids)).await {
+                        Ok(LockRelease::Queued) => Wakeup::FinishQueued,
+                        Ok(LockRelease::Applied) => Wakeup::Released,
+                        Err(_) => {
+                            for holder in &holders {
+                                let grace = self.grace(holder, blocked_since.elapsed());
+                                if wait.must_resolve(Instant::now(), grace, is_older(request, holder)) {
+                                    self.spawn_recovery(holder);
+                                }
+                            }
+                            Wakeup::TimedOut
+                        }
+                    }
+                }
+            };
         }
     }
+
+    /// Refuses a prepare if the lock table is full, and briefly yields to blocked multi-key reads.
+    async fn admit_prepare(target: &LocalTarget, request: &Request) -> Result<(), ServiceError> {
+        let is_staged = matches!(request, Request::Participate(part) if is_staged(&part.participants));
+        if !target.replica.has_room_to_prepare(is_staged) {
+            return Err(errors::overloaded("the shard's table of transactions"));
+        }
+        let since = Instant::now();
+        while target.replica.has_waiting_readers() && since.elapsed() < READER_WAIT_MAX {
+            sleep(READER_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    fn observe_locks(
+        &self,
+        target: &LocalTarget,
+        request: &Request,
+        keys: &Keys,
+        holders: &[UnresolvedTransaction],
+        Waiter { ticket, .. }: &Waiter<'_>,
+    ) -> Observation {
+        let shards = holders.iter().flat_map(|holder| holder.participants.iter().copied());
+        let holders = if holders.is_empty() {
+            Holders::None
+        } else if holders.iter().any(|holder| holder.is_staged) || !self.have_quorum(shards) {
+            Holders::Lasting
+        } else {
+            Holders::Brief
+        };
+        let older = self.older(target, request, keys).map(|(age, grace)| OlderWaiter {
+            age,
+            grace,
+            is_proposed: ticket.as_ref().is_some_and(LockTicket::is_behind_proposal),
+        });
+        Observation {
+            now: Instant::now(),
+            holders,
+            is_behind: ticket.as_ref().is_some_and(|ticket| ticket.ahead().is_some()),
+            older,
+            has_waiting_readers: target.replica.has_waiting_readers(),
+        }
+    }
+
+    /// Makes a write enter or leave the lock queue.
+    fn update_ticket<'q>(
+        &'q self,
+        target: &LocalTarget,
+        request: &Request,
+        keys: &Keys,
+        claim: Claim,
+        Waiter { ticket, queued_at, .. }: &mut Waiter<'q>,
+    ) {
+        if claim == Claim::Nothing {
+            *ticket = None;
+        } else if ticket.is_none() {
+            let age = if matches!(request, Request::Participate(_)) {
+                age(request)
+            } else {
+                *queued_at = queued_at.or_else(|| self.shared.clock.stamp());
+                queued_at.map(|at| (at.0, None))
+            };
+            // A snapshot needs the whole shard free of writers, so all younger transactions queue behind it.
+            let shard = whole_shard(target.shard.id());
+            let wanted = changed_keys(request, keys).iter().map(AsRef::as_ref);
+            let wanted = wanted.chain(is_snapshot(request).then_some(shard.as_slice()));
+            *ticket = age.map(|age| self.shared.lock_queue.enter(age, wanted));
+        }
+        if let (Claim::ChangesAndConditions, Some(ticket)) = (claim, ticket) {
+            ticket.claim_reads(|| read_set(request, keys));
+        }
+    }
+}
+
+fn kind(request: &Request) -> WriteKind {
+    match (is_prepare(request), is_snapshot(request)) {
+        (true, true) => WriteKind::Snapshot,
+        (true, false) => WriteKind::Prepare,
+        (false, _) => WriteKind::Ordinary,
+    }
+}
+
+/// Returns the keys that a prepare changes, or all keys of an ordinary write.
+fn changed_keys<'k>(request: &Request, keys: &'k Keys) -> &'k [Bytes] {
+    let conditions = if let Request::Participate(part) = request { part.conditions.len() } else { 0 };
+    keys.as_slice().get(conditions..).unwrap_or_default()
+}
+
+/// Returns the keys and ranges of a write's conditions.
+fn read_set(request: &Request, keys: &Keys) -> ReadSet {
+    let mut reads = ReadSet::default();
+    for condition in requests::changes(request, keys).into_iter().flat_map(|(conditions, _)| conditions) {
+        let key = Bytes::copy_from_slice(condition.key);
+        if let Expected::NoOthers(before) = condition.expected {
+            reads.ranges.extend(KeyRange::new(key, Bytes::copy_from_slice(before)));
+        } else {
+            reads.keys.insert(key);
+        }
+    }
+    reads
 }
 
 /// Returns the transaction's age if the request is a prepare.
