@@ -125,14 +125,17 @@ class Concurrency(unittest.TestCase):
 class ConflictingReads(unittest.TestCase):
     """The cross-shard rounds of one node outlast their key reservations, so a steady writer invalidates them."""
 
+    def slow_down(self, node: Node) -> None:
+        node.kill()
+        node.program = "kv-node-failpoints"
+        node.env["FAILPOINTS"] = "redis.evaluated=sleep(500)"
+        node.start()
+        node.await_probes()
+
     def test_a_serial_read_answers_and_its_round_is_withdrawn(self) -> None:
         with redis_cluster() as nodes:
             slow, leader = nodes[:2]
-            slow.kill()
-            slow.program = "kv-node-failpoints"
-            slow.env["FAILPOINTS"] = "redis.evaluated=sleep(500)"
-            slow.start()
-            slow.await_probes()
+            self.slow_down(slow)
             with connect(slow) as reader, connect(leader) as writer, ThreadPoolExecutor(1) as pool:
                 create_database(writer)
                 transfer_leaders(nodes, leader)
@@ -153,6 +156,34 @@ class ConflictingReads(unittest.TestCase):
                 while not reading.done():
                     self.assertEqual(writer.call("INCR", "hot").kind, ":")
                 reading.result()
+
+    def test_a_read_of_several_shards_completes_and_sees_one_state(self) -> None:
+        with redis_cluster() as nodes:
+            slow, leader = nodes[:2]
+            self.slow_down(slow)
+            with connect(slow) as reader, connect(leader) as writer, ThreadPoolExecutor(1) as pool:
+                create_database(writer)
+                transfer_leaders(nodes, leader)
+                await_catalog(nodes)
+
+                def write(keys: list[str], value: int) -> None:
+                    expect(writer, ["MSET", *(word for key in keys for word in (key, str(value)))], OK)
+
+                # The longer command reads the node's own replicas, and the shorter one sends requests.
+                for count in (8, 200):
+                    keys = [f"key-{at}" for at in range(count)]
+                    floor = value = count * 1_000_000
+                    write(keys, value)
+                    # Switching between shards moves the rest of a pipeline to the cross-shard queue.
+                    reading = pool.submit(reader.call_all, [*(["GET", key] for key in "abca"), ["MGET", *keys]])
+                    while not reading.done():
+                        value += 1
+                        write(keys, value)
+                    reply = reading.result()[-1]
+                    self.assertEqual(reply.kind, "*", reply)
+                    values = {int(item.text) for item in reply.items}
+                    self.assertEqual(len(values), 1, values)
+                    self.assertGreaterEqual(values.pop(), floor)
 
 
 class OrderBetweenConnections(unittest.TestCase):

@@ -40,6 +40,7 @@ use kv_memory::{Account, Owner};
 use kv_node_base::config::live::REDIS_VERSION;
 use kv_node_base::panics::supervise;
 use kv_node_base::refusals::{not_ready, refused};
+use kv_node_state::contention::redis_rounds::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN};
 use kv_node_state::node::NodeShared;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_redis::Frontend;
@@ -54,19 +55,9 @@ use self::tasks::Tasks;
 use crate::serve::Server;
 use crate::watch::Feeds;
 
-/// How long a job is retried while its queue makes no progress. It outlasts a few elections, because many Redis clients
-/// never retry.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The additional time for a job that is making progress, such as a long script or a staged transaction.
-const LARGE_JOB_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// The most memory for one request, as a multiple of `request_bytes_max`. With the default settings, a job of half
 /// this size is the largest that Redis clients may send.
 const LARGE_REQUESTS_FACTOR: u64 = 5;
-
-/// The minimum time allowed for a round. With less, it would only produce unknown outcomes.
-const ROUND_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// A node's Redis service, which owns the submitter, the executor and the background tasks.
 pub struct Redis {

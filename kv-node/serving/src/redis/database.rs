@@ -37,7 +37,7 @@ use tokio::time::{Instant, sleep};
 
 use super::large_rounds::LargeRoundClaim;
 use super::tasks::Tasks;
-use super::{LARGE_JOB_TIMEOUT, unknown};
+use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, unknown};
 use crate::requests::scan::{cursor, ranges::Bounds};
 use crate::requests::{self};
 use crate::serve::Server;
@@ -79,6 +79,8 @@ pub(super) struct Database {
     pub(super) conflicts: u32,
     /// The id under which keys are reserved.
     pub(super) owner: u64,
+    /// The timestamp at which gets read, instead of the latest state.
+    pub(super) snapshot: Option<Timestamp>,
     pub(super) large_round: Arc<LargeRoundClaim>,
     /// Whether the round has only commands that need no storage, so that a nearly full disk accepts its writes.
     pub(super) uses_disk_reserve: bool,
@@ -136,6 +138,7 @@ impl Databases {
             conflicts: 0,
             uses_disk_reserve: false,
             owner,
+            snapshot: None,
             large_round: Arc::new(LargeRoundClaim::new(charge, self.resident_bytes_max)),
         })
     }
@@ -157,13 +160,32 @@ pub(super) fn check_level(shared: &NodeShared) -> Result<(), ServiceError> {
 }
 
 impl Database {
-    /// Reads a row linearizably.
+    /// Takes a snapshot of the database, which stays readable for [`COMMAND_TIMEOUT`]. Returns `None` if that fails.
+    pub(super) async fn take_snapshot(&self) -> Option<Timestamp> {
+        let shards = self.server.shared().view.load().shards_of(self.space.id);
+        // The attempt would only block the writers of the other shards.
+        if !self.server.have_quorum(shards.iter().map(|shard| shard.id())) {
+            return None;
+        }
+        let pin = pb::SnapshotPin { purpose: "Redis read".to_owned(), ..Default::default() };
+        let keep_ms = COMMAND_TIMEOUT.as_millis() as u64;
+        let request = pb::TakeSnapshotRequest { keep_ms, pin: Some(pin.into()), ..Default::default() };
+        let Ok(Response::TakeSnapshot(taken)) = self.call(Request::TakeSnapshot(request)).await else { return None };
+        Some(Timestamp(taken.snapshot_timestamp))
+    }
+
+    /// Reads a row linearizably, or from the snapshot.
     pub(super) async fn get(&self, key: &Bytes) -> Result<Option<Row>, ServiceError> {
         if key.len() > KEY_BYTES_MAX {
             return Ok(None);
         }
+        let read = self.snapshot.map(|at| pb::ReadOptions {
+            consistency: pb::Consistency::Snapshot.into(),
+            snapshot_timestamp: at.0,
+            ..Default::default()
+        });
         let Response::Get(found) =
-            self.call(Request::Get(pb::GetRequest { key: key.clone(), ..Default::default() })).await?
+            self.call(Request::Get(pb::GetRequest { header: None, key: key.clone(), read })).await?
         else {
             return Err(mismatched());
         };

@@ -39,19 +39,6 @@ use crate::serve::Server;
 /// One response per job of a batch. `None` means that the job was not evaluated and must be sent again.
 pub(super) type JobResponses = Result<Vec<Option<JobResponse>>, ServiceError>;
 
-/// Why an execution round was not committed.
-enum RoundFailure {
-    /// A row changed after the round read it.
-    Conflict,
-    /// A row could not be read.
-    Unread,
-    /// The round needs more memory than it has reserved.
-    NotAdmitted,
-    /// The keyspace does not accept writes.
-    Closed(ServiceError),
-    Failed(ServiceError),
-}
-
 /// Evaluates the job batches that this node and others send to it.
 pub(super) struct Executor {
     server: Server,

@@ -2,13 +2,15 @@
 //! validate, and retry on a conflict.
 //!
 //! A round reads the local replica without first checking that it is current. A round that writes is validated by the
-//! conditions of its write batch. A read-only round is validated afterwards (`validation`).
+//! conditions of its write batch. A read-only round is validated afterwards (`validation`), unless it has
+//! conflicted so often that it reads a snapshot.
 //!
 //! Invariants:
 //! - No response is sent before validation.
 //! - A round whose commit may have been applied is never evaluated again.
 //!
-//! Not here: reading rows (`rows`); retrying the write batch (`database`).
+//! Not here: deciding on retries (`contention::redis_rounds`); reading rows (`rows`); retrying the write batch
+//! (`database`).
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,13 +18,15 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use kv_node_base::refusals::not_ready;
+use kv_node_state::contention::redis_rounds::{
+    AttemptPlan, JobDeadline, RetryStep, RoundFailure, RoundRetry, WriteMode,
+};
 use kv_node_state::errors::{internal, locked, overloaded};
 use kv_node_state::router::NO_LEADER_RETRY;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::redis::v1::Publication;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::panic_failpoint;
-use kv_raft::replica::Replica;
 use kv_redis::node::{QueueShard, ShardQueueId};
 use kv_values::deadlines::HeadDeadlines;
 use kv_values::errors::CommandError;
@@ -35,16 +39,12 @@ use tokio::time::{Instant, sleep};
 use super::rows::{LocalReplica, RowReader};
 use super::threads::guard;
 use super::validation::{RowSources, validate};
-use super::{Executor, JobResponses, RoundFailure};
+use super::{Executor, JobResponses};
 use crate::redis::database::Database;
-use crate::redis::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN, stopping, unknown};
+use crate::redis::{COMMAND_TIMEOUT, stopping, unknown};
 
 /// The most job batches in one round.
 const ROUND_JOB_BATCHES_MAX: usize = 256;
-
-/// Once a round has retried for this long, a job whose rows cannot be read fails without holding up the others. An
-/// election takes less time.
-const UNREADABLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct QueuedBatch {
     job_batch: Arc<JobBatch>,
@@ -124,9 +124,8 @@ impl Executor {
         until: Instant,
     ) -> Option<Vec<Option<JobResponse>>> {
         let mut database = self.databases.open(queue_id.database, until).await.ok()?;
-        let context = self.context(queue_id, &database);
-        let local = self.local(queue_id).ok()?;
-        let mut round = self.attempt(queue_id, &mut database, local, &[job_batch].into(), context).await.ok()?;
+        let mut round =
+            self.attempt(queue_id, &mut database, &[job_batch].into(), &AttemptPlan::default()).await.ok()?;
         self.count_round(round.answers.iter().flatten());
         round.answers.pop()
     }
@@ -134,19 +133,22 @@ impl Executor {
     async fn lead(self: Arc<Self>, queue_id: ShardQueueId) {
         let mut left = Vec::new();
         // The time that a batch waited behind successful rounds does not count against it.
-        let mut until_min = None;
+        let mut last_success = None;
         loop {
             let mut capacity = 0..ROUND_JOB_BATCHES_MAX;
             let Some(mut taken) = self.job_batches.next(queue_id, left, |_| capacity.next().is_some()) else { return };
             taken.retain(|waiting| !waiting.answers.is_closed());
             left = Vec::new();
             let Some(until) = taken.iter().map(|waiting| waiting.until).max() else { continue };
-            let until = until_min.map_or(until, |until_min| until.max(until_min));
+            let mut deadline = JobDeadline::new(until);
+            if let Some(at) = last_success {
+                deadline.renew(at);
+            }
             let job_batches = taken.iter().map(|waiting| Arc::clone(&waiting.job_batch)).collect();
             let has_withdrawal = || taken.iter().any(|waiting| waiting.answers.is_closed());
-            let answered = self.round(queue_id, job_batches, until, has_withdrawal).await;
+            let answered = self.round(queue_id, job_batches, deadline.at(), has_withdrawal).await;
             if !answered.as_ref().is_ok_and(Vec::is_empty) {
-                until_min = answered.is_ok().then(|| Instant::now() + COMMAND_TIMEOUT);
+                last_success = answered.is_ok().then(Instant::now);
             }
             let mut taken = taken.into_iter();
             match answered {
@@ -166,69 +168,36 @@ impl Executor {
         until: Instant,
         has_withdrawal: impl Fn() -> bool,
     ) -> Result<Vec<Vec<Option<JobResponse>>>, ServiceError> {
-        let mut began = Instant::now();
-        let mut until = until.clamp(began + ROUND_TIMEOUT_MIN, began + COMMAND_TIMEOUT);
-        let mut database = self.databases.open(queue_id.database, until).await?;
-        let mut context = self.context(queue_id, &database);
-        // The other half of the time is for the round itself.
-        let memory_until = began + LARGE_JOB_TIMEOUT / 2;
-        let mut misses = 0;
+        let mut retry = RoundRetry::new(Instant::now(), until);
+        let mut database = self.databases.open(queue_id.database, retry.until()).await?;
         loop {
-            let local = self.local(queue_id)?;
-            match self.attempt(queue_id, &mut database, local, &job_batches, context.clone()).await {
+            let failure = match self.attempt(queue_id, &mut database, &job_batches, retry.plan()).await {
                 Ok(mut round) => {
                     panic_failpoint!("redis.committed", job_batches);
                     self.count_round(round.answers.iter().flatten());
                     self.publish(take_events_of_reads(&job_batches, &mut round.answers));
                     return Ok(round.answers);
                 }
-                Err(RoundFailure::Conflict) => database.conflicts += 1,
-                Err(RoundFailure::Unread) => {}
-                // A withdrawn batch must not wait for memory ahead of other commands.
-                Err(RoundFailure::NotAdmitted) if has_withdrawal() => return Ok(Vec::new()),
-                Err(RoundFailure::NotAdmitted) => {
-                    if !database.large_round.acquire(memory_until).await {
+                Err(failure) => failure,
+            };
+            match retry.after_failure(failure, Instant::now(), has_withdrawal()) {
+                RetryStep::Repeat { backoff_ms } => {
+                    self.server.metrics().redis.repeated.inc();
+                    if backoff_ms > 0 {
+                        sleep(Duration::from_millis(rand::random_range(0..=backoff_ms))).await;
+                    }
+                }
+                RetryStep::AwaitMemory { until } => {
+                    if !database.large_round.acquire(until).await {
                         return Err(overloaded("the node's memory for large Redis commands and scripts"));
                     }
-                    until += began.elapsed();
-                    database.until = until;
-                    began = Instant::now();
-                    continue;
+                    retry.memory_acquired(Instant::now());
                 }
-                // Retry with writes refused, so that reads still succeed. A repeated batch fails anyway, because it
-                // must write its deduplication row. A nearly full disk is first tried with the writes that shrink values.
-                Err(RoundFailure::Closed(why)) if context.refusal.is_none() || context.allows_removal => {
-                    context.allows_removal = context.refusal.is_none() && matches!(why, ServiceError::ReadOnly { .. });
-                    database.uses_disk_reserve = context.allows_removal;
-                    context.refusal = Some(format!("READONLY You can't write against a read only replica. {why}"));
-                }
-                // For example, the batch spans too many shards. Running one job at a time isolates the job that caused
-                // it.
-                Err(RoundFailure::Failed(why @ (ServiceError::Invalid { .. } | ServiceError::Refused { .. })))
-                    if context.refusal.is_none() =>
-                {
-                    context.refusal = context.takes_one.then(|| format!("ERR {why}"));
-                    context.takes_one = true;
-                }
-                Err(RoundFailure::Closed(error) | RoundFailure::Failed(error)) => return Err(error),
+                RetryStep::Regroup => return Ok(Vec::new()),
+                RetryStep::TimeOut => return Err(retries_exhausted(queue_id.shard)),
+                RetryStep::Fail(error) => return Err(error),
             }
-            self.server.metrics().redis.repeated.inc();
-            if misses == 0 && database.conflicts > 0 && began.elapsed() > UNREADABLE_TIMEOUT {
-                // The round was large, or waited for the locks of a large one. Its time for retries starts now.
-                until += began.elapsed();
-                database.until = until;
-            }
-            if Instant::now() >= until {
-                return Err(retries_exhausted(queue_id.shard));
-            }
-            if has_withdrawal() {
-                // The withdrawn batch may be the one that conflicts, so the others start again without it.
-                return Ok(Vec::new());
-            }
-            (context.is_last_try, misses) = (began.elapsed() >= UNREADABLE_TIMEOUT, misses + 1);
-            if misses > 1 {
-                sleep(Duration::from_millis(rand::random_range(0..=misses.min(20)))).await;
-            }
+            database.until = database.until.max(retry.until());
         }
     }
 
@@ -236,11 +205,16 @@ impl Executor {
         &self,
         queue_id: ShardQueueId,
         database: &mut Database,
-        replica: Option<Arc<Replica>>,
         job_batches: &Arc<[Arc<JobBatch>]>,
-        mut context: Context,
+        plan: &AttemptPlan,
     ) -> Result<ExecutionRound, RoundFailure> {
-        let local = match replica {
+        let replica = self.local(queue_id).map_err(RoundFailure::Failed)?;
+        let mut context = self.context(queue_id, database);
+        apply_plan(plan, &mut context, database);
+        let jobs = || job_batches.iter().flat_map(|job_batch| &job_batch.jobs);
+        let wants_snapshot = plan.prefers_snapshot && jobs().all(round::only_reads);
+        let snapshot = if wants_snapshot { database.take_snapshot().await } else { None };
+        let local = match replica.filter(|_| snapshot.is_none()) {
             Some(replica) => Some(LocalReplica::open(replica).await.ok_or(RoundFailure::Unread)?),
             None => None,
         };
@@ -248,10 +222,16 @@ impl Executor {
         if queue_id.only_reads && queue_id.shard.is_queued() {
             reader.allow_follower_reads();
         }
-        context.now = self.round_time(local.as_ref()).map_err(RoundFailure::Failed)?;
+        context.now = match snapshot {
+            // The log of every shard has reached this time, so no key that has expired by then can reappear.
+            Some(at) => {
+                reader.read_snapshot(at);
+                at.millis()
+            }
+            None => self.round_time(local.as_ref()).map_err(RoundFailure::Failed)?,
+        };
         let threads = if queue_id.shard.is_queued() { &self.queue_threads } else { &self.unqueued_threads };
-        let jobs = || job_batches.iter().flat_map(|job_batch| &job_batch.jobs);
-        let is_scan = jobs().all(round::only_scans);
+        let needs_validation = snapshot.is_none() && !jobs().all(round::only_scans);
         let is_fast = local.is_some() && jobs().all(round::is_fast);
         if !is_fast {
             reader.expect_blocking_thread();
@@ -280,10 +260,8 @@ impl Executor {
                 })?;
             }
             self.commit_round(queue_id, database, std::mem::take(&mut round.batch)).await?
-        } else if is_scan {
-            true
         } else {
-            validate(database, &round, RowSources { local, followers, is_all_local }).await?
+            !needs_validation || validate(database, &round, RowSources { local, followers, is_all_local }).await?
         };
         if holds { Ok(round) } else { Err(RoundFailure::Conflict) }
     }
@@ -311,6 +289,18 @@ impl Executor {
         }
         Ok(true)
     }
+}
+
+/// Sets the parameters of an attempt's evaluation and of its requests.
+fn apply_plan(plan: &AttemptPlan, context: &mut Context, database: &mut Database) {
+    if let WriteMode::OnlyRemovals(reply) | WriteMode::Refused(reply) = &plan.writes {
+        context.refusal = Some(reply.clone());
+    }
+    context.allows_removal = matches!(plan.writes, WriteMode::OnlyRemovals(_));
+    context.takes_one = plan.takes_one;
+    context.is_last_try = plan.is_last_try;
+    database.uses_disk_reserve = context.allows_removal;
+    database.conflicts = plan.conflicts;
 }
 
 /// Removes the keyspace events (`hexpired`) from the responses to batches that only read. The caller of such a batch

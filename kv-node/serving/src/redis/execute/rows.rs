@@ -15,6 +15,7 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use kv_proto::ids::ShardId;
 use kv_proto::limits::KEY_BYTES_MAX;
 use kv_proto::slot::Slot;
+use kv_proto::timestamp::Timestamp;
 use kv_raft::blocking::off_async_threads;
 use kv_raft::data_engine::{ReadKeys, ReadView};
 use kv_raft::replica::{ReadMode, Replica};
@@ -103,6 +104,13 @@ impl RowReader {
         self.allows_follower_reads = true;
     }
 
+    /// Makes a reader without a local replica read all rows at a snapshot, for which it need not reserve any keys.
+    pub(super) fn read_snapshot(&mut self, at: Timestamp) {
+        self.database.snapshot = Some(at);
+        self.database.conflicts = 0;
+        self.allows_follower_reads = true;
+    }
+
     /// Declares that the reader runs on a blocking thread. It then skips the attempt to read a row without the disk,
     /// which a cache miss would have to repeat.
     pub(super) fn expect_blocking_thread(&self) {
@@ -155,8 +163,11 @@ impl RowReader {
         let encoded = self.database.space.encode(key);
         let replica = self.database.replica_of(&encoded)?;
         let catch_up = async {
-            let view = replica.read(ReadMode::Stale { max_staleness: Some(Duration::ZERO) }).await.ok()?;
-            let view = replica.settled(ReadKeys::Range(view.range()), None).await.ok()?;
+            let at = self.database.snapshot;
+            let mode =
+                at.map_or(ReadMode::Stale { max_staleness: Some(Duration::ZERO) }, |at| ReadMode::Snapshot { at });
+            let view = replica.read(mode).await.ok()?;
+            let view = replica.settled(ReadKeys::Range(view.range()), at).await.ok()?;
             Some(LocalReplica { replica: Arc::clone(&replica), view })
         };
         let mut followers = self.followers.borrow_mut();
@@ -168,8 +179,12 @@ impl RowReader {
 
     /// Reads and decrypts a row of a local replica.
     pub(super) fn read(&self, view: &ReadView, key: &Bytes, encoded: &Bytes) -> Result<Option<Row>> {
-        let cached = if self.inline_bytes_left.get() > 0 { view.get_cached(encoded).transpose() } else { None };
-        let found = cached.unwrap_or_else(|| off_async_threads(|| view.get(encoded)));
+        let found = if let Some(at) = self.database.snapshot {
+            off_async_threads(|| view.get_at(encoded, at))
+        } else {
+            let cached = if self.inline_bytes_left.get() > 0 { view.get_cached(encoded).transpose() } else { None };
+            cached.unwrap_or_else(|| off_async_threads(|| view.get(encoded)))
+        };
         let Some(found) = found.map_err(|_| CommandError::Unreadable)? else { return Ok(None) };
         self.inline_bytes_left.update(|bytes| bytes.saturating_sub(found.value.len()));
         let value = match &self.database.cipher {

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{self, try_join_all};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use kv_node_state::contention::redis_rounds::RoundFailure;
 use kv_node_state::errors::deadline;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::limits::BATCH_OPERATIONS_MAX;
@@ -23,7 +24,6 @@ use kv_values::round::ExecutionRound;
 use kv_values::rows::Batch;
 use tokio::time::{timeout, timeout_at};
 
-use super::RoundFailure;
 use super::rows::{LocalReplica, READ_TIMEOUT, READS_AT_ONCE};
 use crate::redis::database::Database;
 

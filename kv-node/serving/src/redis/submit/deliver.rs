@@ -14,6 +14,7 @@ use std::time::Duration;
 use kv_node_catalog::ShardInfo;
 use kv_node_state::cluster::locator::LeaderSearch;
 use kv_node_state::cluster::peers::{STATUS_TIMEOUT, timed};
+use kv_node_state::contention::redis_rounds::JobDeadline;
 use kv_node_state::errors::{deadline, outcome_unknown};
 use kv_node_state::router::RoutePlan;
 use kv_proto::errors::{Outcome, ServiceError};
@@ -31,7 +32,7 @@ use super::Submitter;
 use crate::redis::database::check_level;
 use crate::redis::execute::JobResponses;
 use crate::redis::large_messages::{self, LargeMessages};
-use crate::redis::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, unknown};
+use crate::redis::{LARGE_JOB_TIMEOUT, unknown};
 
 /// The delay after a failure that no change of leader explains.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
@@ -50,15 +51,16 @@ impl Submitter {
         &self,
         queue_id: ShardQueueId,
         mut job_batch: Arc<JobBatch>,
-        mut until: Instant,
+        until: Instant,
     ) -> JobResponses {
-        let until_max = until + LARGE_JOB_TIMEOUT;
+        let mut job_deadline = JobDeadline::limited(until);
         let locator = &self.shared().locator;
         // Followers do not relay job batches, so the batch is routed like a request that has used its relay.
         let header = RequestHeader { hops: 1, ..RequestHeader::default() };
         let mut search = LeaderSearch::new(until, Vec::new());
         let mut is_unknown = false;
         loop {
+            let until = job_deadline.at();
             let shard = queue_id.shard.id().and_then(|shard| self.shared().view.load().shard(shard).cloned());
             let plan = match shard {
                 // The batch occupies no pipelined stream, so its size does not matter.
@@ -86,7 +88,7 @@ impl Submitter {
                     };
                     if matches!(answered, Err(ServiceError::OutcomeUnknown { .. })) {
                         // The time that the leader worked before it failed does not count against the failover.
-                        until = until_max.min(until + (last_seen - sent));
+                        job_deadline.exclude(last_seen - sent);
                     }
                     failed_node = answered.as_ref().is_err_and(is_leader_failure).then_some(node);
                     answered.inspect_err(|error| self.server.learn(&shard, node, error))
@@ -96,10 +98,10 @@ impl Submitter {
             is_unknown |= error.outcome() == Outcome::Unknown;
             if is_unknown && matches!(error, ServiceError::Overloaded { .. }) {
                 // The leader is alive, and only a retry under this name can tell the outcome.
-                until = until_max.min(until.max(Instant::now() + COMMAND_TIMEOUT));
+                job_deadline.renew(Instant::now());
             }
             let may_repeat = !is_unknown || job_batch.name.is_some();
-            if !error.retry().helps() || !may_repeat || Instant::now() + 2 * RETRY_BACKOFF >= until {
+            if !error.retry().helps() || !may_repeat || Instant::now() + 2 * RETRY_BACKOFF >= job_deadline.at() {
                 return Err(if is_unknown { unknown(&error) } else { error });
             }
             if is_unknown && !job_batch.is_repeat {
@@ -109,7 +111,7 @@ impl Submitter {
                 search.tried.push(node);
             } else {
                 sleep(RETRY_BACKOFF).await;
-                search = LeaderSearch::new(until, Vec::new());
+                search = LeaderSearch::new(job_deadline.at(), Vec::new());
             }
         }
     }
