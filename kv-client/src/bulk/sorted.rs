@@ -146,7 +146,32 @@ impl Latencies {
 
 #[cfg(test)]
 mod tests {
+    use std::task::Poll;
+
+    use futures::poll;
+
     use super::*;
+
+    #[tokio::test]
+    async fn groups_start_in_order_and_at_most_two_overtake_an_unfinished_one() {
+        let limiter = Limiter::new(Duration::ZERO);
+        let turns = Turns::default();
+        let mut groups: VecDeque<_> = (0..=GROUPS_IN_FLIGHT_MAX).map(|_| Box::pin(turns.next(&limiter))).collect();
+        let mut in_flight = Vec::new();
+        for _ in 0..GROUPS_IN_FLIGHT_MAX {
+            let Poll::Ready(mut turn) = poll!(groups.pop_front().unwrap()) else { panic!("the window has room") };
+            for later in &mut groups {
+                assert!(poll!(later).is_pending());
+            }
+            turn.pass_on();
+            in_flight.push(turn);
+        }
+        let mut last = groups.pop_front().unwrap();
+        in_flight.truncate(1);
+        assert!(poll!(&mut last).is_pending(), "the first group is still in flight");
+        in_flight.clear();
+        assert!(poll!(&mut last).is_ready());
+    }
 
     #[test]
     fn groups_stop_taking_turns_only_if_large_batches_mostly_wait_for_a_long_round_trip() {

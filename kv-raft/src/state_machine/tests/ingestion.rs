@@ -88,6 +88,33 @@ async fn batches_that_overtake_each_other_still_become_one_file() {
 }
 
 #[tokio::test]
+async fn a_key_that_a_load_repeats_gets_its_last_value() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = newest_replica(dir.path(), Duration::ZERO);
+    for index in 1..=2 {
+        let value = value(index);
+        let operations = vec![Operation::Ingest, Operation::Put { key: b"key", value: &value }];
+        let command = Command { session: None, conditions: Vec::new(), operations };
+        apply_and_spill(&engine, &mut machine, &batch(index, Timestamp::from_millis(index), &[command])).await;
+    }
+    assert_eq!(engine.view(SHARD).unwrap().get(b"key").unwrap().unwrap().value, value(2));
+    assert_eq!(latest_files(&engine), [(6, 1)]);
+}
+
+#[tokio::test]
+async fn a_batch_that_is_later_than_the_reorder_buffer_allows_is_written_like_any_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = newest_replica(dir.path(), Duration::ZERO);
+    let entries: Vec<_> = (1..=30).chain([0, 31]).zip(1..).map(|(part, index)| load(index, part)).collect();
+    for entry in &entries {
+        apply_and_spill(&engine, &mut machine, entry).await;
+    }
+    engine.flush().await.unwrap();
+    assert_eq!(latest_files(&engine), [(0, KEYS_PER_ENTRY), (6, 30 * KEYS_PER_ENTRY), (6, KEYS_PER_ENTRY)]);
+    assert_eq!(engine.checksum(SHARD).unwrap().1, checksums(&entries, Duration::ZERO).await[entries.len()]);
+}
+
+#[tokio::test]
 async fn a_compaction_leaves_room_in_the_bottom_level_for_the_rest_of_a_load() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = newest_replica(dir.path(), Duration::ZERO);
