@@ -33,7 +33,7 @@ use kv_proto::redis_rows::BlockingSetting;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::Replica;
 use kv_values::rows::{Among, Batch, Edit, Position, Row, keyspace};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::large_rounds::LargeRoundClaim;
 use super::tasks::Tasks;
@@ -41,6 +41,9 @@ use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, unknown};
 use crate::requests::scan::{cursor, ranges::Bounds};
 use crate::requests::{self};
 use crate::serve::Server;
+
+/// A snapshot needs every shard. A lock in one that the read does not use must leave time for an attempt without it.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout of one attempt, which bounds the wait for a hung node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -170,7 +173,8 @@ impl Database {
         let pin = pb::SnapshotPin { purpose: "Redis read".to_owned(), ..Default::default() };
         let keep_ms = COMMAND_TIMEOUT.as_millis() as u64;
         let request = pb::TakeSnapshotRequest { keep_ms, pin: Some(pin.into()), ..Default::default() };
-        let Ok(Response::TakeSnapshot(taken)) = self.call(Request::TakeSnapshot(request)).await else { return None };
+        let taken = timeout(SNAPSHOT_TIMEOUT, self.call(Request::TakeSnapshot(request))).await;
+        let Ok(Ok(Response::TakeSnapshot(taken))) = taken else { return None };
         Some(Timestamp(taken.snapshot_timestamp))
     }
 
