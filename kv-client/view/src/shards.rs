@@ -1,6 +1,6 @@
 //! JSON documents and text for shards: key range, leader, replicas and replication lag.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kv_proto::ids::SYSTEM_KEYSPACE;
@@ -11,6 +11,7 @@ use kv_proto::pb::admin::v1::{
 use kv_proto::slot::SLOTS;
 
 use crate::document::document;
+use crate::human;
 use crate::text::{self, binary, utf8};
 
 /// Kind of each keyspace by id.
@@ -105,6 +106,17 @@ pub fn lacks_quorum(listing: &ShardListing) -> bool {
     leader_of(listing).is_some_and(|leader| leader.no_quorum)
 }
 
+/// Returns the nodes whose full disks make a shard's leader refuse writes. Older builds report none.
+pub fn full_nodes(listing: &ShardListing) -> &[u64] {
+    leader_of(listing).map_or(&[], |leader| &leader.full_node_ids)
+}
+
+/// Names the [`full_nodes`] of these shards in a remark that follows their state. Empty if there are none.
+pub fn full_disks<'a>(listings: impl IntoIterator<Item = &'a ShardListing>) -> String {
+    let full: BTreeSet<u64> = listings.into_iter().flat_map(full_nodes).copied().collect();
+    if full.is_empty() { String::new() } else { format!(" (full disk on {})", human::nodes(&Vec::from_iter(full))) }
+}
+
 /// Returns a replica's status unless it is down.
 pub fn status_of<'a>(listing: &'a ShardListing, replica: &Replica) -> Option<&'a ReplicaStatus> {
     status_by_id(listing, replica.replica_id)
@@ -153,6 +165,7 @@ pub fn worst_lag(listing: &ShardListing) -> Option<u64> {
 pub fn state(listing: &ShardListing) -> &'static str {
     match leader_of(listing) {
         Some(leader) if leader.no_quorum => "no quorum",
+        Some(leader) if !leader.full_node_ids.is_empty() => "read-only",
         Some(leader) if leader.hibernated => "asleep",
         Some(_) => "serving",
         None if listing.shard.as_ref().is_some_and(|shard| shard.creating) => "creating",
@@ -177,8 +190,10 @@ document! {
         range: RangeView = RangeView::of(&shard, layout(&shard, kinds)),
         leader_node: Option<u64> = leader.map(|leader| leader.node_id),
         no_quorum: bool = lacks_quorum(listing),
-        /// serving, asleep (hibernated), creating, no leader or no quorum.
+        /// serving, asleep (hibernated), creating, read-only, no leader or no quorum.
         state: &'static str = state(listing),
+        /// The nodes whose full disks make the shard refuse writes.
+        full_nodes: Vec<u64> = full_nodes(listing).to_vec(),
         term: Option<u64> = leader.map(|leader| leader.term),
         hibernated: bool = leader.is_some_and(|leader| leader.hibernated),
         creating: bool = shard.creating,

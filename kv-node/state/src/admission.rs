@@ -21,7 +21,7 @@ use kv_proto::errors::ServiceError;
 use crate::errors::overloaded;
 
 /// Retry delay for writes to a read-only node. Disk space is unlikely to be freed sooner.
-const READ_ONLY_RETRY: Duration = Duration::from_secs(2);
+pub(crate) const READ_ONLY_RETRY: Duration = Duration::from_secs(2);
 
 /// Bytes charged to every request and response for its task state, in addition to its payload.
 pub const OVERHEAD_BYTES: usize = 512;

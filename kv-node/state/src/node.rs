@@ -17,6 +17,7 @@ pub mod disk;
 pub mod distances;
 pub mod follow;
 pub mod forecast;
+mod full_disks;
 pub mod history;
 pub mod key_upkeep;
 pub mod loads;

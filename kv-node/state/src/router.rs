@@ -348,7 +348,8 @@ pub(crate) fn voters(shard: &ShardInfo) -> impl Iterator<Item = NodeId> {
     voters.map(|replica| NodeId(replica.node_id))
 }
 
-fn has_quorum(shard: &ShardInfo, counts: impl Fn(NodeId) -> bool) -> bool {
+/// Returns whether `counts` selects a majority of a shard's voters.
+pub(crate) fn has_quorum(shard: &ShardInfo, counts: impl Fn(NodeId) -> bool) -> bool {
     voters(shard).filter(|node| counts(*node)).count() * 2 > voters(shard).count()
 }
 

@@ -1,6 +1,7 @@
 //! A node whose disk fills up transfers its leaderships and refuses writes, while reads and the other nodes continue.
 //! No data is lost, and the node recovers without intervention when space is freed.
 
+mod majority;
 mod reserve;
 
 use std::path::Path;

@@ -5,10 +5,11 @@
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::levels::DISK_USAGE;
 use kv_proto::limits::{disk_critical_level, disk_resume_level};
-use kv_proto::pb::admin::v1::{NodeListing, NodeStatus, ReplicaRole, ShardListing};
+use kv_proto::pb::admin::v1::{DiskLevel, NodeListing, NodeStatus, ReplicaRole, ShardListing};
 
 use super::{ClusterState, Finding, Help, Severity, drain, finding, help, old_versions, replicas_of, shared_finding};
 use crate::human;
+use crate::shards::{full_nodes, leader_of};
 
 /// Doctor warns when free space is below this multiple of the minimum that a node needs to accept writes.
 const LOW_SPACE_FACTOR: u64 = 2;
@@ -116,13 +117,17 @@ pub fn read_only_shards<'a>(shards: impl IntoIterator<Item = &'a ShardListing>, 
     let status_of = |id: u64| nodes.iter().filter_map(|node| node.status.as_ref()).find(|status| status.node_id == id);
     let read_only = shards.into_iter().filter(|listing| {
         let voters = replicas_of(listing).filter(|replica| replica.role() == ReplicaRole::Voter);
-        lacks_space(&voters.map(|voter| status_of(voter.node_id)).collect::<Vec<_>>())
+        let voters: Vec<_> = voters.map(|voter| status_of(voter.node_id)).collect();
+        let is_reported = leader_of(listing).is_some()
+            && voters.iter().flatten().all(|voter| voter.disk_level() != DiskLevel::Unspecified);
+        !full_nodes(listing).is_empty() || (!is_reported && lacks_space(&voters))
     });
     let ids = read_only.filter_map(|listing| Some(listing.shard.as_ref()?.shard_id));
     ids.filter(|id| *id != SYSTEM_SHARD.0).collect()
 }
 
-/// A voter without a status is down.
+/// Estimates what a shard does not report, because it has no leader or runs older builds. A voter without a status is
+/// down.
 fn lacks_space(voters: &[Option<&NodeStatus>]) -> bool {
     let running = || voters.iter().flatten();
     let storing = running().filter(|status| status.disk_free_bytes >= disk_critical_level(status.disk_free_min_bytes));

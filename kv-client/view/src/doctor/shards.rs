@@ -71,6 +71,8 @@ enum ShardProblem {
     NoLeader { alive: usize, voters: usize },
     /// The leader on this node cannot reach a majority although doctor reaches `alive` of the `voters`.
     CutOff { leader: u64, alive: usize, voters: usize },
+    /// The leader has committed nothing since its election, because its majority needs the `full` nodes.
+    NoSpace { full: Vec<u64> },
     /// The shard has fewer voters than its keyspace's replication factor.
     UnderReplicated { have: usize, want: usize, remedy: Remedy },
     /// A replica is down although its node is reachable.
@@ -141,6 +143,9 @@ fn leadership(listing: &ShardListing, shard: &Shard) -> Option<ShardProblem> {
     let alive = alive.len();
     match leader_of(listing) {
         None => Some(ShardProblem::NoLeader { alive, voters }),
+        Some(leader) if leader.no_quorum && !leader.full_node_ids.is_empty() => {
+            Some(ShardProblem::NoSpace { full: leader.full_node_ids.clone() })
+        }
         Some(leader) if leader.no_quorum => Some(ShardProblem::CutOff { leader: leader.node_id, alive, voters }),
         Some(_) => None,
     }
@@ -194,6 +199,7 @@ fn explain(cluster: &ClusterState<'_>, problem: &ShardProblem, shards: &Affected
         ShardProblem::NoQuorum { missing, needed } => no_quorum(cluster, shards, missing, *needed),
         ShardProblem::NoLeader { alive, voters } => no_leader(shards, *alive, *voters),
         ShardProblem::CutOff { leader, alive, voters } => cut_off(cluster, shards, *leader, *alive, *voters),
+        ShardProblem::NoSpace { full } => no_space(cluster, shards, full),
         ShardProblem::UnderReplicated { have, want, remedy } => {
             under_replicated(cluster, shards, *have, *want, *remedy)
         }
@@ -260,6 +266,20 @@ fn cut_off(cluster: &ClusterState<'_>, shards: &AffectedShards, leader: u64, ali
     finding(Severity::Critical, "no-quorum", shards.subject(), what)
         .help("restarted nodes reconnect within seconds; check again", "kvctl doctor")
         .help(format!("check the network and firewall of node {leader}"), format!("kvctl node status {leader}"))
+}
+
+fn no_space(cluster: &ClusterState<'_>, shards: &AffectedShards, full: &[u64]) -> Finding {
+    let what = format!(
+        "{} {} no quorum, because the disk of {} is full and too few other voters run: writes and linearizable reads \
+         are refused",
+        shards.title,
+        shards.verbs.0,
+        cluster.names(full)
+    );
+    let node = full.first().copied().unwrap_or_default();
+    finding(Severity::Critical, "no-quorum", shards.subject(), what)
+        .help("free disk space; this shows the data directory", format!("kvctl node status {node}"))
+        .help("or bring back a node that is down", "kvctl node list")
 }
 
 fn under_replicated(

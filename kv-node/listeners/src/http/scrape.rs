@@ -44,7 +44,12 @@ fn write(text: &mut String, counted: &Registry, node: Option<&NodeShared>) -> fm
         of_compactions(&mut now, node);
         of_disk_usage(&mut now, node);
         of_expiry(&mut now, node);
-        let states: Vec<ReplicaState> = node.host.replicas().iter().map(|replica| replica.status()).collect();
+        let replicas = node.host.replicas();
+        let states = replicas.iter().map(|replica| {
+            let state = replica.status();
+            ReplicaState { no_quorum: state.no_quorum || node.is_stopped_by_disks(replica), ..state }
+        });
+        let states: Vec<ReplicaState> = states.collect();
         of_replicas(&mut now, &states);
         of_loads(&mut now, &states);
         of_consumers(&mut now, &node.consumers.lock());

@@ -148,6 +148,7 @@ impl Executor {
         let Some(replica) = shared.host.replica(shard.id()).filter(|replica| replica.is_leader()) else {
             return Err(shared.routing(&view).not_leader(shard, shared.locator.known_leader(shard.id())));
         };
+        shared.check_reads(shard, &replica)?;
         Ok(Some(replica))
     }
 }

@@ -132,6 +132,9 @@ impl Call<'_> {
         among: ReadKeys<'_>,
     ) -> Result<(ReadView, Option<Timestamp>), ServiceError> {
         let (mode, at) = read_mode(options)?;
+        if !matches!(mode, ReadMode::Stale { max_staleness: None } | ReadMode::Snapshot { .. }) {
+            self.shared.check_reads(self.shard, self.replica)?;
+        }
         let view = match timeout_at(self.deadline, self.replica.read(mode)).await {
             Ok(Ok(view)) => view,
             Ok(Err(error)) => return Err(errors::read(error, &self.routing(), self.shard, asked(at))),

@@ -40,12 +40,11 @@ fn unblocks_standby(batch: &BatchWriteRequest, may_manage: impl FnOnce() -> bool
     puts.clone().all(|put| put.key == KEY) || (puts.any(is_rollback) && may_manage())
 }
 
-/// Fails if the disk is too full for a write. A leader that is transferring leadership because of its disk still
-/// accepts all writes: half of the disk reserve is kept for that.
+/// Fails if the leader's disk is too full for a write, or those of the followers that it needs.
 pub fn check_disk_space(call: &Call<'_>, request: &Request) -> Result<(), ServiceError> {
-    let hands_over = || !call.replica.may_lead() && !call.shared.host.context().refuses_entries();
     let admitted = call.shared.admission.admit_write(|| disk_use(call, request));
-    admitted.or_else(|refused| if hands_over() { Ok(()) } else { Err(refused) })
+    admitted.or_else(|refused| if call.shared.is_handing_over(call.replica) { Ok(()) } else { Err(refused) })?;
+    call.shared.check_commits(call.shard)
 }
 
 fn disk_use(call: &Call<'_>, request: &Request) -> DiskUse {

@@ -139,6 +139,12 @@ impl LeaderLocator {
         self.liveness(node) == Liveness::Up
     }
 
+    /// Returns whether a node has not been heard for longer than an election takes.
+    #[must_use]
+    pub fn is_down(&self, node: NodeId) -> bool {
+        self.liveness(node) == Liveness::Down
+    }
+
     fn liveness(&self, node: NodeId) -> Liveness {
         let transport = self.host.context().transport();
         let own = transport.node();

@@ -8,6 +8,8 @@ use kv_node_catalog::ShardInfo;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD, ShardId};
 use kv_proto::words::nodes;
 
+use crate::router::{has_quorum, voters};
+
 /// Explains why a shard has no leader. `answers` reports whether a node is reachable from this node, `own`.
 #[must_use]
 pub fn no_leader(shard: &ShardInfo, own: NodeId, answers: impl Fn(NodeId) -> bool) -> String {
@@ -16,8 +18,8 @@ pub fn no_leader(shard: &ShardInfo, own: NodeId, answers: impl Fn(NodeId) -> boo
         return format!("{name} has no leader yet: it is being created");
     }
     no_quorum(shard, own, &answers).unwrap_or_else(|| {
-        let (there, unreachable): (Vec<_>, Vec<_>) = voters(shard).into_iter().partition(|node| answers(*node));
-        let missed = if unreachable.is_empty() { String::new() } else { format!("{}, ", missed(&unreachable, own)) };
+        let there = sorted_voters(shard, &answers);
+        let missed = unreachable(shard, own, &answers).map_or_else(String::new, |missed| missed + ", ");
         format!("{name} has no leader now: {missed}{} may elect one at any moment", nodes(&there))
     })
 }
@@ -25,23 +27,36 @@ pub fn no_leader(shard: &ShardInfo, own: NodeId, answers: impl Fn(NodeId) -> boo
 /// Names the unreachable voters of a shard without a quorum. Returns `None` if a majority is reachable.
 #[must_use]
 pub fn no_quorum(shard: &ShardInfo, own: NodeId, answers: impl Fn(NodeId) -> bool) -> Option<String> {
-    let voters = voters(shard);
-    let unreachable: Vec<NodeId> = voters.iter().copied().filter(|node| !answers(*node)).collect();
-    let is_lost = !unreachable.is_empty() && unreachable.len() * 2 >= voters.len();
-    is_lost.then(|| format!("{} has no quorum: {}", name(shard.id()), missed(&unreachable, own)))
+    if has_quorum(shard, &answers) {
+        return None;
+    }
+    Some(format!("{} has no quorum: {}", name(shard.id()), unreachable(shard, own, answers)?))
+}
+
+/// Explains why a shard cannot commit although a majority answers: the disks of the `full` nodes refuse its entries.
+#[must_use]
+pub fn no_space(shard: &ShardInfo, own: NodeId, full: &[NodeId], answers: impl Fn(NodeId) -> bool) -> String {
+    let verb = if full.len() == 1 { "has a full disk" } else { "have full disks" };
+    let (missed, remedy) = match unreachable(shard, own, answers) {
+        Some(missed) => (format!(", and {missed}"), "free disk space, or bring a missing node back"),
+        None => (String::new(), "free disk space"),
+    };
+    format!("{} cannot commit, because {} {verb}{missed}: {remedy}", name(shard.id()), nodes(full))
 }
 
 fn name(shard: ShardId) -> String {
     if shard == SYSTEM_SHARD { format!("shard {shard} (the catalog)") } else { format!("shard {shard}") }
 }
 
-fn missed(unreachable: &[NodeId], own: NodeId) -> String {
-    let verb = if unreachable.len() == 1 { "does" } else { "do" };
-    format!("{} {verb} not answer node {own}", nodes(unreachable))
+/// Names the voters that do not answer, if there are any.
+fn unreachable(shard: &ShardInfo, own: NodeId, answers: impl Fn(NodeId) -> bool) -> Option<String> {
+    let missing = sorted_voters(shard, |node| !answers(node));
+    let verb = if missing.len() == 1 { "does" } else { "do" };
+    (!missing.is_empty()).then(|| format!("{} {verb} not answer node {own}", nodes(&missing)))
 }
 
-fn voters(shard: &ShardInfo) -> Vec<NodeId> {
-    let mut nodes: Vec<NodeId> = crate::router::voters(shard).collect();
+fn sorted_voters(shard: &ShardInfo, is_wanted: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+    let mut nodes: Vec<NodeId> = voters(shard).filter(|node| is_wanted(*node)).collect();
     nodes.sort_unstable();
     nodes
 }

@@ -6,11 +6,13 @@
 use std::sync::Arc;
 
 use kv_node_base::panics::supervise;
+use kv_proto::pb::admin::v1::DiskLevel;
+use kv_raft::replica::DiskSpace;
 use kv_raft::tasks::SpawnBoxed as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{Node, disk, forecast, history, spans};
+use super::{Node, disk, forecast, full_disks, history, spans};
 use crate::security::keyring::Keyring;
 
 /// Spawns the jobs on `watchers`. The caller cancels `serving` when the shutdown begins, and `cancel` when it ends.
@@ -27,8 +29,16 @@ pub fn spawn(
     watchers.spawn_boxed(supervise("disk forecast", Arc::clone(&shared), serving.clone(), forecast::follow));
     watchers.spawn_boxed(supervise("trace export", Arc::clone(&shared), serving.clone(), spans::export));
     watchers.spawn_boxed(supervise("activity", Arc::clone(&shared), serving.clone(), history::follow));
+    watchers.spawn_boxed(supervise("disks of peers", Arc::clone(&shared), serving.clone(), full_disks::follow));
     let report_disk = move |room, shortage: Option<_>| {
         let (why, read_only) = shortage.unzip();
+        let level = match room {
+            DiskSpace::Plenty => DiskLevel::Plenty,
+            DiskSpace::Low => DiskLevel::Low,
+            DiskSpace::Critical => DiskLevel::Critical,
+            DiskSpace::None => DiskLevel::Exhausted,
+        };
+        shared.record_disk_level(shared.node(), level);
         shared.host.context().set_room(room);
         shared.host.set_disk(why);
         shared.admission.set_read_only(read_only);

@@ -21,7 +21,7 @@ use kv_node_planner::edits::keyspaces::default_replicas;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::access::v1::Tenant;
-use kv_proto::pb::admin::v1::{ConsumerStatus, DiskForecast};
+use kv_proto::pb::admin::v1::{ConsumerStatus, DiskForecast, DiskLevel};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
 use kv_raft::opaque::Opaque;
@@ -114,6 +114,8 @@ pub struct NodeShared {
     pub unmonitored_consumer_keyspaces: Mutex<Vec<String>>,
     /// The prediction of when the disk will be full.
     pub forecast: Mutex<Option<DiskForecast>>,
+    /// The nodes that are short of disk space, which may include this one.
+    pub(super) full_disks: ArcSwap<BTreeMap<NodeId, DiskLevel>>,
     /// This node's audit log.
     pub audit: Audit,
     /// The keys of this node's files.
@@ -298,7 +300,7 @@ impl NodeShared {
         let cause = if matches!(error, ServiceError::NoLeader { .. }) {
             Some(cause::no_leader(shard, self.node(), answers))
         } else {
-            cause::no_quorum(shard, self.node(), answers)
+            cause::no_quorum(shard, self.node(), answers).or_else(|| self.lack_of_space(shard))
         };
         error.because(cause.unwrap_or_default())
     }

@@ -222,6 +222,7 @@ impl Node {
             consumers: parking_lot::Mutex::default(),
             unmonitored_consumer_keyspaces: parking_lot::Mutex::default(),
             forecast: parking_lot::Mutex::default(),
+            full_disks: Default::default(),
             directory: directory.path().clone(),
             identity,
             config,

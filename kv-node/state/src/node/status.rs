@@ -55,6 +55,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         // Simulated nodes share one process, and so its record of failures.
         stalled_jobs: if cfg!(feature = "sim") { Vec::new() } else { stalled_jobs(shared) },
         read_only: shared.is_read_only(),
+        disk_level: shared.disk_level(shared.node()).into(),
         clock_offset_ms: furthest_clock(&peers),
         may_lead: may_not_lead.is_none(),
         may_not_lead_reason: may_not_lead.unwrap_or_default(),
@@ -149,7 +150,14 @@ fn replica_statuses(shared: &NodeShared, replicas: &[Arc<Replica>], sizes: bool)
         // A follower's progress is invalid once its node was restored from an older copy.
         state.followers.retain(|follower| !transport.is_refused(follower.node));
         let keeps_history = sizes && data.keeps_history(replica.shard(), now);
-        ReplicaStatus { keeps_history, ..replica_status(&state, shared.node().0, epoch(replica.shard())) }
+        let full_node_ids =
+            view.shard(replica.shard()).map_or_else(Vec::new, |shard| shared.full_nodes(shard, replica));
+        state.no_quorum |= shared.is_stopped_by_disks(replica);
+        ReplicaStatus {
+            keeps_history,
+            full_node_ids,
+            ..replica_status(&state, shared.node().0, epoch(replica.shard()))
+        }
     };
     replicas.iter().map(status).collect()
 }

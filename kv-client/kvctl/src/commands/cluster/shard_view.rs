@@ -4,7 +4,7 @@
 
 use kv_proto::pb::admin::v1::{Replica, ReplicaRole, ReplicaStatus, Shard, ShardListing};
 use kv_view::human;
-use kv_view::shards::{Kinds, lacks_quorum, leader_of, range, role, status_of, worst_lag};
+use kv_view::shards::{Kinds, full_disks, full_nodes, lacks_quorum, leader_of, range, role, status_of, worst_lag};
 
 use crate::io::output::{self, Grid, Text, toned};
 use crate::io::style::{Style, Tone};
@@ -32,8 +32,8 @@ fn leader_mark(listing: &ShardListing) -> &'static str {
     if lacks_quorum(listing) { "?" } else { "*" }
 }
 
-/// Formats the replicas' nodes, as in `1* 2 3`. `*` marks the leader, `?` a leader without quorum, `+` a learner, and
-/// `!` a replica that is down.
+/// Formats the replicas' nodes, as in `1* 2 3`. `*` marks the leader, `?` a leader without quorum, `+` a learner, `!` a
+/// replica that is down, and `#` a full disk that blocks writes.
 fn replicas(listing: &ShardListing, shard: &Shard) -> Text {
     let mut sorted: Vec<&Replica> = shard.replicas.iter().collect();
     sorted.sort_by_key(|replica| replica.node_id);
@@ -49,7 +49,8 @@ fn replicas(listing: &ShardListing, shard: &Shard) -> Text {
                 _ if replica.role() == ReplicaRole::Learner => "+",
                 _ => "",
             };
-            format!("{}{mark}", replica.node_id)
+            let disk = if full_nodes(listing).contains(&replica.node_id) { "#" } else { "" };
+            format!("{}{mark}{disk}", replica.node_id)
         })
         .collect();
     toned(words.join(" "), if any_down { Tone::Bad } else { Tone::Plain })
@@ -68,7 +69,7 @@ fn state(listing: &ShardListing) -> Text {
 
 /// Explains the marks in the NODES column. Returns `None` if only `*` occurs.
 pub(crate) fn legend(shards: &[ShardListing]) -> Option<String> {
-    let known = [("?", "leads without quorum"), ("+", "a learner"), ("!", "down")];
+    let known = [("?", "leads without quorum"), ("+", "a learner"), ("!", "down"), ("#", "its disk is full")];
     let nodes: String = shards
         .iter()
         .map(|listing| replicas(listing, &listing.shard.clone().unwrap_or_default()).text().to_owned())
@@ -133,7 +134,7 @@ pub(crate) fn describe(listing: &ShardListing, kinds: &Kinds, style: Style) -> S
                 },
             ),
         ),
-        ("State", state(listing).text().to_owned()),
+        ("State", format!("{}{}", state(listing).text(), full_disks([listing]))),
         ("Prefers", preferred.map_or_else(|| human::NOTHING.to_owned(), |replica| format!("node {}", replica.node_id))),
     ];
     let mut text = output::facts(&facts.map(|(name, value)| (name, value, Tone::Plain)), style);

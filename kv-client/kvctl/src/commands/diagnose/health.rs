@@ -13,6 +13,7 @@ use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
 use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeState, ReplicaRole, ShardListing};
 use kv_view::doctor::{NO_ANSWER_IN_TIME, read_only_shards};
 use kv_view::human;
+use kv_view::shards::{full_disks, lacks_quorum};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -53,13 +54,21 @@ struct UnavailableShards {
     leaderless: Vec<u64>,
     /// Shards whose leader cannot reach a quorum.
     no_quorum: Vec<u64>,
+    /// The remark on the full disks that cost these shards their quorum, if any do.
+    full_disks: String,
     /// The catalog of a new cluster still lacks voters, so it would stop serving with one node.
     catalog_lacks_voters: bool,
 }
 
 impl UnavailableShards {
     fn of(shards: &[ShardListing]) -> Self {
-        Self { leaderless: leaderless(shards), no_quorum: without_quorum(shards), catalog_lacks_voters: false }
+        let full_disks = full_disks(shards.iter().filter(|listing| lacks_quorum(listing)));
+        Self {
+            leaderless: leaderless(shards),
+            no_quorum: without_quorum(shards),
+            full_disks,
+            catalog_lacks_voters: false,
+        }
     }
 
     fn why(&self) -> Vec<String> {
@@ -68,7 +77,7 @@ impl UnavailableShards {
             [only] => Some(format!("shard {only} has {what}")),
             several => Some(format!("shards {} have {what}", human::list(several))),
         };
-        let quorum = of(&self.no_quorum, "no quorum");
+        let quorum = of(&self.no_quorum, &format!("no quorum{}", self.full_disks));
         let catalog = self.catalog_lacks_voters.then(|| "the catalog does not have its three voters yet".to_owned());
         of(&self.leaderless, "no leader").into_iter().chain(quorum).chain(catalog).collect()
     }
@@ -164,8 +173,8 @@ impl Context {
         self.output.show(json, |style| {
             let mut verdict = verdict(healthy, count, &unavailable, unknown.as_deref(), style);
             // The exit code stays 0, because scripts wait for it before they add a node or change a setting.
-            if !read_only.is_empty() {
-                verdict = read_only_verdict(read_only.len(), count, style);
+            if healthy && !read_only.is_empty() {
+                verdict = read_only_verdict(read_only.len(), count, &full_disks(shards.iter().flatten()), style);
             } else if healthy && degraded > 0 {
                 verdict +=
                     &style.paint(&format!(", but a replica is down in {degraded}: run kvctl doctor"), Tone::Warn);
@@ -218,8 +227,8 @@ fn verdict(
     format!("{}\nrun kvctl doctor for a diagnosis", style.paint(&format!("not healthy: {why}"), Tone::Bad))
 }
 
-fn read_only_verdict(read_only: usize, shards: usize, style: Style) -> String {
-    let text = format!("read-only: {read_only} of {shards} shards lack the disk space for writes");
+fn read_only_verdict(read_only: usize, shards: usize, full_disks: &str, style: Style) -> String {
+    let text = format!("read-only: {read_only} of {shards} shards lack the disk space for writes{full_disks}");
     let advice = "health exits with 0 while reads are served: run kvctl doctor, which exits with 5 for a full disk";
     format!("{}\n{advice}", style.paint(&text, Tone::Bad))
 }
@@ -242,7 +251,7 @@ mod tests {
 
     #[test]
     fn a_read_only_verdict_explains_its_exit_code_and_names_the_strict_check() {
-        let text = read_only_verdict(2, 7, Style::default());
+        let text = read_only_verdict(2, 7, "", Style::default());
         assert!(text.starts_with("read-only: 2 of 7 shards"), "{text}");
         assert!(text.contains("health exits with 0") && text.contains("doctor, which exits with 5"), "{text}");
     }

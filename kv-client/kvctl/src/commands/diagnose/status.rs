@@ -182,6 +182,7 @@ impl Context {
             shards: shards.len(),
             leaderless: leaderless(&shards),
             no_quorum: without_quorum(&shards),
+            read_only: ids(shards.iter().filter(|listing| kv_view::shards::state(listing) == "read-only")),
             data_bytes: shards.iter().map(data_bytes).sum(),
             running_actions: actions.len(),
             memory_storage: members.iter().find_map(|listing| kv_view::nodes::memory_storage(listing.status.as_ref()?)),
@@ -194,6 +195,7 @@ impl Context {
             "shards": summary.shards,
             "leaderless_shards": summary.leaderless,
             "no_quorum_shards": summary.no_quorum,
+            "read_only_shards": summary.read_only,
             "data_bytes": summary.data_bytes,
             "in_memory": summary.memory_storage.is_some(),
             "running_actions": summary.running_actions,
@@ -228,6 +230,7 @@ struct ClusterSummary {
     shards: usize,
     leaderless: Vec<u64>,
     no_quorum: Vec<u64>,
+    read_only: Vec<u64>,
     data_bytes: u64,
     running_actions: usize,
     memory_storage: Option<String>,
@@ -240,7 +243,11 @@ impl ClusterSummary {
             unreachable => (format!("{}; unreachable: {}", self.nodes, human::nodes(unreachable)), Tone::Bad),
         };
         let mut shards = (format!("{}, all with a leader", self.shards), Tone::Good);
-        let problems = [("without a leader", &self.leaderless), ("without a quorum", &self.no_quorum)];
+        let problems = [
+            ("without a leader", &self.leaderless),
+            ("without a quorum", &self.no_quorum),
+            ("read-only for lack of disk space", &self.read_only),
+        ];
         let problems = problems.iter().filter(|(_, shards)| !shards.is_empty());
         let problems: Vec<String> =
             problems.map(|(what, shards)| format!("; {what}: {}", human::shards(shards))).collect();
@@ -341,6 +348,7 @@ mod tests {
             shards: 7,
             leaderless: Vec::new(),
             no_quorum: vec![2, 3],
+            read_only: Vec::new(),
             data_bytes: 0,
             running_actions: 0,
             memory_storage: None,

@@ -69,3 +69,17 @@ fn a_dead_node_counts_unavailable_shards_apart_from_those_that_only_lack_a_repli
     kill(&mut facts, 2);
     assert_eq!(consequence(&facts), "6 shards with a replica on it are unavailable");
 }
+
+#[test]
+fn shards_that_full_disks_stop_name_the_full_node_and_not_the_network() {
+    let mut facts = healthy();
+    status(&mut facts, 2).read_only = true;
+    for (listing, no_quorum) in facts.shards.iter_mut().zip([true, false]) {
+        let leader = listing.replicas.iter_mut().find(|replica| replica.role == "leader").unwrap();
+        leader.no_quorum = no_quorum;
+        leader.full_node_ids = vec![2];
+    }
+    assert_eq!([0, 1].map(|at| crate::shards::state(&facts.shards[at])), ["no quorum", "read-only"]);
+    assert!(text(&facts, "no-quorum").0.contains("because the disk of node 2 (127.0.0.1:7002) is full"));
+    assert!(text(&facts, "disk-full").0.contains("writes to shards 2 and 3 are blocked"));
+}

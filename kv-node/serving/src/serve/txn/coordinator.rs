@@ -188,12 +188,12 @@ impl Server {
         }
     }
 
-    /// Returns whether this node can reach a quorum of every participant.
+    /// Returns whether this node can reach a quorum of every participant, with disk space for its entries.
     pub(crate) fn have_quorum(&self, participants: impl Iterator<Item = ShardId>) -> bool {
         let view = self.shared.view.load();
         let answers = |node| self.shared.host.context().transport().alive(node);
         let mut shards = participants.filter_map(|shard| view.shard(shard));
-        shards.all(|shard| cause::no_quorum(shard, self.shared.node(), answers).is_none())
+        shards.all(|shard| cause::no_quorum(shard, self.shared.node(), answers).is_none() && self.shared.check_commits(shard).is_ok())
     }
 
     fn header_of(&self, transaction: &TransactionRef, timestamp: u64) -> ResponseHeader {
@@ -212,6 +212,9 @@ impl Server {
             // The shards were merged after the request was routed.
             return Err(range_changed());
         }
+        // The other participants would keep their locks until that shard can record the abort.
+        let view = self.shared.view.load_full();
+        parts.iter().filter_map(|(shard, _)| view.shard(*shard)).try_for_each(|shard| self.shared.check_commits(shard))?;
         // This guard keeps the sequence unfinished for the duration of the attempt.
         let own = header.session.is_none().then(|| self.coordinator.sequencer.begin());
         let session = header.session.clone().or_else(|| own.as_ref().map(|write| write.session()));

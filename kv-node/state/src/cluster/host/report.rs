@@ -72,7 +72,8 @@ pub fn replica_status(state: &ReplicaState, node: u64, epoch: Epoch) -> ReplicaS
             .shortened_retention
             .map_or(0, |kept| u64::try_from(kept.as_millis()).unwrap_or(u64::MAX)),
         load: state.load.map(replica_load),
-        // The node's status adds this, from the data engine.
+        // The node's status adds these.
         keeps_history: false,
+        full_node_ids: Vec::new(),
     }
 }
