@@ -8,4 +8,5 @@ mod heartbeats;
 pub(super) mod coordinator;
 pub(super) mod resolve;
 pub(super) mod wait;
+mod bounds;
 mod reference;

@@ -31,11 +31,10 @@ use kv_raft::failpoint;
 use kv_raft::transaction::encode_participants;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::bounds::confirmed_verdict;
 use super::reference::TransactionRef;
 use super::resolve::Resolution;
-use crate::requests::parts::{
-    TransactionPart, Verdict, combine_snapshot_votes, combine_votes, parts, parts_of_snapshot, response,
-};
+use crate::requests::parts::{TransactionPart, Verdict, combine_snapshot_votes, parts, parts_of_snapshot, response};
 use crate::requests::{self, counters};
 use crate::serve::{RouteStep, Server};
 
@@ -193,7 +192,9 @@ impl Server {
         let view = self.shared.view.load();
         let answers = |node| self.shared.host.context().transport().alive(node);
         let mut shards = participants.filter_map(|shard| view.shard(shard));
-        shards.all(|shard| cause::no_quorum(shard, self.shared.node(), answers).is_none() && self.shared.check_commits(shard).is_ok())
+        shards.all(|shard| {
+            cause::no_quorum(shard, self.shared.node(), answers).is_none() && self.shared.check_commits(shard).is_ok()
+        })
     }
 
     fn header_of(&self, transaction: &TransactionRef, timestamp: u64) -> ResponseHeader {
@@ -214,7 +215,10 @@ impl Server {
         }
         // The other participants would keep their locks until that shard can record the abort.
         let view = self.shared.view.load_full();
-        parts.iter().filter_map(|(shard, _)| view.shard(*shard)).try_for_each(|shard| self.shared.check_commits(shard))?;
+        parts
+            .iter()
+            .filter_map(|(shard, _)| view.shard(*shard))
+            .try_for_each(|shard| self.shared.check_commits(shard))?;
         // This guard keeps the sequence unfinished for the duration of the attempt.
         let own = header.session.is_none().then(|| self.coordinator.sequencer.begin());
         let session = header.session.clone().or_else(|| own.as_ref().map(|write| write.session()));
@@ -266,13 +270,13 @@ impl Server {
         let has_committed = answers.iter().flatten().any(|answer| answer.state() == TransactionState::Committed);
         let with_sums = answers.iter().flatten().filter(|answer| !answer.sums.is_empty());
         let sums = with_sums.fold(Sums::default(), |all, answer| all.union(&Sums(answer.sums.clone())));
-        let guards = guards_of_refused_add(parts, &answers);
         let is_snapshot = parts.iter().any(|(_, part)| part.keep_ms > 0);
-        let mut verdict = if is_snapshot { combine_snapshot_votes(answers) } else { combine_votes(answers) };
-        if matches!(verdict, Verdict::AddRefused(_)) && !self.are_still_prepared(&transaction, &guards, deadline).await
-        {
-            verdict = Verdict::Aborted;
-        }
+        let inquire = |shard| self.participate(transaction.step(shard, TransactionStep::Inquire), deadline);
+        let mut verdict = if is_snapshot {
+            combine_snapshot_votes(answers)
+        } else {
+            confirmed_verdict(parts, answers, inquire).await
+        };
         if let Verdict::Undecided { error, prepared: true } = verdict {
             verdict = if has_committed {
                 // An earlier attempt committed, so never abort, even if the primary shard was merged away since.
@@ -288,13 +292,6 @@ impl Server {
         // Recovery resolves an undecided transaction, unless the client resends it first.
         let committed = if let Verdict::Committed { commit, .. } = &verdict { commit.at.0 } else { 0 };
         Ok(PrepareOutcome { verdict, transaction, began, seen: seen.max(committed), sums })
-    }
-
-    /// Returns whether these participants have kept their locks since they voted.
-    async fn are_still_prepared(&self, transaction: &TransactionRef, shards: &[ShardId], deadline: Instant) -> bool {
-        let ask = |shard: &ShardId| self.participate(transaction.step(*shard, TransactionStep::Inquire), deadline);
-        let answers = join_all(shards.iter().map(ask)).await;
-        answers.into_iter().all(|answer| answer.is_ok_and(|answer| answer.state() == TransactionState::Prepared))
     }
 
     /// Prepares one part, and translates the index of a failed condition to its index in the batch.
@@ -394,23 +391,6 @@ impl Server {
             }
         }
     }
-}
-
-/// If an add was refused, returns the other participants that have conditions. Their votes may be stale: an older
-/// transaction can abort this one, make a condition false, and spend the balance before the add is evaluated.
-fn guards_of_refused_add(
-    parts: &[(ShardId, TransactionPart)],
-    answers: &[Result<ParticipateResponse, ServiceError>],
-) -> Vec<ShardId> {
-    let refuses = |answer: &Result<ParticipateResponse, ServiceError>| {
-        answer.as_ref().is_ok_and(|answer| answer.refused_add.is_some())
-    };
-    if !answers.iter().any(refuses) {
-        return Vec::new();
-    }
-    let guards =
-        parts.iter().zip(answers).filter(|((_, part), answer)| !part.conditions.is_empty() && !refuses(answer));
-    guards.map(|((shard, _), _)| *shard).collect()
 }
 
 /// The failpoint after one participant's vote, for ordinary and staged transactions.
