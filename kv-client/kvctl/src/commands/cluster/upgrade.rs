@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::levels::{FAST_FAILOVER, FIRST, of_catalog};
-use kv_proto::pb::admin::v1::{FinishUpgradeRequest, GetCatalogRequest, NodeListing, NodeState};
+use kv_proto::pb::admin::v1::{Catalog, FinishUpgradeRequest, GetCatalogRequest, Keyspace, NodeListing, NodeState};
 use kv_view::human;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -86,29 +86,26 @@ impl Context {
         let request = FinishUpgradeRequest {};
         let asked = self.write("finish the upgrade", self.admin().finish_upgrade(request)).await?;
         let until = Instant::now() + limit;
-        while self.feature_levels().await?.0 < asked.next_feature_level {
+        let catalog = loop {
+            let catalog = self.read_catalog().await?;
+            if of_catalog(catalog.feature_level, catalog.next_feature_level).0 >= asked.next_feature_level {
+                break catalog;
+            }
             if Instant::now() + POLL_INTERVAL > until {
                 let why = format!("feature level {} is pending and not active yet", asked.next_feature_level);
                 return Err(Failure::unavailable(why).advise("kvctl upgrade status shows what it waits for"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        if asked.next_feature_level >= FAST_FAILOVER {
-            self.note_slow_failover().await;
-        }
-        Ok(())
-    }
-
-    /// Points out fast failover, which an upgrade leaves off, until the catalog has it.
-    async fn note_slow_failover(&self) {
-        let catalog = self.admin().get_catalog(GetCatalogRequest {}).await.ok().and_then(|response| response.catalog);
-        let mut keyspaces = catalog.iter().flat_map(|catalog| &catalog.keyspaces);
-        if keyspaces.any(|keyspace| keyspace.keyspace_id == SYSTEM_KEYSPACE.0 && !keyspace.fast_failover) {
+        };
+        // An upgrade leaves fast failover off.
+        let is_slow = |keyspace: &Keyspace| keyspace.keyspace_id == SYSTEM_KEYSPACE.0 && !keyspace.fast_failover;
+        if asked.next_feature_level >= FAST_FAILOVER && catalog.keyspaces.iter().any(is_slow) {
             self.output.note(
                 "fast failover is off in the keyspace system and in keyspaces from before the upgrade; \
                  to turn it on: kvctl keyspace update NAME --fast-failover on",
             );
         }
+        Ok(())
     }
 
     async fn levels(&self) -> Result<FeatureLevels, Failure> {
@@ -121,10 +118,13 @@ impl Context {
 
     /// Returns the active and the pending feature level.
     pub(crate) async fn feature_levels(&self) -> Result<(u32, u32), Failure> {
-        let catalog =
-            self.admin().get_catalog(GetCatalogRequest {}).await.map_err(|error| error.read("read the catalog"))?;
-        let catalog = catalog.catalog.unwrap_or_default();
+        let catalog = self.read_catalog().await?;
         Ok(of_catalog(catalog.feature_level, catalog.next_feature_level))
+    }
+
+    async fn read_catalog(&self) -> Result<Catalog, Failure> {
+        let response = self.admin().get_catalog(GetCatalogRequest {}).await;
+        Ok(response.map_err(|error| error.read("read the catalog"))?.catalog.unwrap_or_default())
     }
 }
 
