@@ -111,6 +111,8 @@ struct AdmittedRequest {
     /// Boxed, because a write moves this struct about a dozen times.
     request: Box<Request>,
     arrived: Instant,
+    /// When the request stopped waiting for its shard to have a leader.
+    held_until: Option<Instant>,
     admission: Admission,
 }
 
@@ -205,7 +207,7 @@ impl Server {
     ) -> ControlFlow<Served, PendingCall<Write, RequestFuture<'_>>> {
         let arrived = Instant::now();
         let call = match self.admit(caller, &mut request, grpc, arrived) {
-            Ok(admission) => AdmittedRequest { request, arrived, admission },
+            Ok(admission) => AdmittedRequest { request, arrived, held_until: None, admission },
             Err(error) => return ControlFlow::Break(self.not_admitted(&request, arrived, error)),
         };
         panic_failpoint!("request.admitted", call.request);
@@ -267,13 +269,13 @@ impl Server {
         };
         let explained = self.shared.explain(error, is_late.then(asked).flatten());
         let served = Err(explained);
-        self.record_end(&call.request, call.arrived, &served);
+        self.record_end(&call.request, call.arrived, call.held_until, &served);
         served
     }
 
     fn served(
         &self,
-        AdmittedRequest { request, arrived, admission }: AdmittedRequest,
+        AdmittedRequest { request, arrived, held_until, admission }: AdmittedRequest,
         mut response: Response,
         memory: Charge,
     ) -> Served {
@@ -291,7 +293,7 @@ impl Server {
         }
         let decrypted = admission.cipher.map_or(Ok(()), |cipher| requests::encryption::decrypt(&mut response, &cipher));
         let mut served = decrypted.map(|()| (response, memory)).map_err(Explained::from);
-        let is_sampled = self.record_end(&request, arrived, &served);
+        let is_sampled = self.record_end(&request, arrived, held_until, &served);
         self.record_query(&admission.origin, &request, &mut served, is_sampled);
         if let (Request::Scan(scan), Ok((Response::Scan(page), _))) = (&*request, &served) {
             self.metrics.named_locks.scanned(scan, page);
@@ -300,9 +302,9 @@ impl Server {
     }
 
     /// Returns a future that routes an admitted request and completes it.
-    fn dispatch(&self, call: AdmittedRequest, tried: Vec<NodeId>) -> RequestFuture<'_> {
+    fn dispatch(&self, mut call: AdmittedRequest, tried: Vec<NodeId>) -> RequestFuture<'_> {
         Box::pin(async move {
-            let (memory, bytes) = match self.attempt(&call, tried).await {
+            let (memory, bytes) = match self.attempt(&mut call, tried).await {
                 Ok(response) => {
                     let mut memory = self.response_memory();
                     match self.charge_response(&call.request, &response, &mut memory) {
@@ -317,13 +319,16 @@ impl Server {
     }
 
     /// Executes an admitted request once.
-    async fn attempt(&self, call: &AdmittedRequest, tried: Vec<NodeId>) -> Result<Response, ServiceError> {
+    async fn attempt(&self, call: &mut AdmittedRequest, tried: Vec<NodeId>) -> Result<Response, ServiceError> {
         let deadline = call.admission.deadline;
-        match &call.admission.lease_check {
-            None => self.execute(&call.request, deadline, tried).await,
+        let mut search = LeaderSearch::new(deadline, tried);
+        let result = match &call.admission.lease_check {
+            None => self.execute_in(&mut search, &call.request, deadline).await,
             // Boxed to keep the future small for all other requests.
-            Some(check) => Box::pin(self.execute_with_check(check, &call.request, deadline, tried)).await,
-        }
+            Some(check) => Box::pin(self.execute_with_check(check, &call.request, deadline, &mut search)).await,
+        };
+        call.held_until = call.held_until.or(search.held_until());
+        result
     }
 
     /// Makes one routing decision, excluding the nodes in `tried`.
@@ -369,8 +374,17 @@ impl Server {
         deadline: Instant,
         tried: Vec<NodeId>,
     ) -> Result<Response, ServiceError> {
-        let mut is_first = tried.is_empty();
-        let mut search = LeaderSearch::new(deadline, tried);
+        self.execute_in(&mut LeaderSearch::new(deadline, tried), request, deadline).await
+    }
+
+    /// Like [`Server::execute`], for a caller that reads the search afterwards.
+    async fn execute_in(
+        &self,
+        search: &mut LeaderSearch,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<Response, ServiceError> {
+        let mut is_first = search.tried.is_empty();
         // The shard at which an earlier attempt may have applied the write.
         let mut in_doubt = None;
         let result = loop {
@@ -409,13 +423,13 @@ impl Server {
                     Ok(response) => break Ok(response),
                     Err(ForwardFailure::Final(error)) => break Err(error),
                     Err(ForwardFailure::Reroute(outcome)) => {
-                        search.tried.push(target.node);
+                        search.leave(target.node);
                         in_doubt = in_doubt.or((outcome == Outcome::Unknown).then(|| target.shard.id()));
                     }
                 },
                 RouteStep::Hold { shard, refusal } => {
                     let header = requests::header(request);
-                    if !Box::pin(self.shared.locator.hold(&mut search, header, &shard, requests::cost(request))).await {
+                    if !Box::pin(self.shared.locator.hold(search, header, &shard, requests::cost(request))).await {
                         break Err(refusal);
                     }
                 }

@@ -11,12 +11,13 @@ use std::collections::BTreeMap;
 use futures::future::try_join_all;
 use kv_node_catalog::CatalogView;
 use kv_node_catalog::access::Principal;
+use kv_node_state::cluster::locator::LeaderSearch;
 use kv_node_state::errors::internal;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions, NamedKeyspace};
 use kv_node_state::security::access::denial::AccessError;
 use kv_node_state::security::audit::actor::Actor;
 use kv_proto::errors::{Outcome, ServiceError};
-use kv_proto::ids::{LeaseId, NodeId};
+use kv_proto::ids::LeaseId;
 use kv_proto::levels::{ETCD_LEASE_PERMISSIONS, LEASE_OWNERS};
 use kv_proto::pb::etcd::shard::Refusal;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -92,7 +93,7 @@ impl Server {
         check: &LeaseCheck,
         request: &Request,
         deadline: Instant,
-        tried: Vec<NodeId>,
+        search: &mut LeaderSearch,
     ) -> Result<Response, ServiceError> {
         if let Request::Scan(scan) = request {
             local::check_level(&self.shared, &self.shared.view.load(), needed_level(scan))?;
@@ -104,7 +105,7 @@ impl Server {
             let owners = self.read_leases(check, deadline).await?;
             check.check_owners(request.to_mut(), &owners, self.shared.view.load().access())?;
         }
-        let response = self.execute(&request, deadline, tried).await?;
+        let response = self.execute_in(search, &request, deadline).await?;
         if let Response::Get(get) = &response {
             check.check_entries(get.entry.as_slice())?;
         } else if let Response::BatchGet(batch) = &response {

@@ -88,7 +88,7 @@ impl Server {
         call.admission.permit.leave_place();
         Box::pin(async move {
             while timeout_at(call.admission.deadline, memory.resize(bytes)).await.is_ok() {
-                bytes = match self.attempt(&call, Vec::new()).await {
+                bytes = match self.attempt(&mut call, Vec::new()).await {
                     Ok(response) => match self.charge_response(&call.request, &response, &mut memory) {
                         Ok(()) => return self.served(call, response, memory),
                         Err(bytes) => bytes,

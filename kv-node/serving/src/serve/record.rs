@@ -20,9 +20,15 @@ use crate::requests::{self, Keys};
 
 impl Server {
     /// Records a completed request, and returns whether it is one of the sampled requests.
-    pub(super) fn record_end(&self, request: &Request, arrived: Instant, served: &Served) -> bool {
+    pub(super) fn record_end(
+        &self,
+        request: &Request,
+        arrived: Instant,
+        held_until: Option<Instant>,
+        served: &Served,
+    ) -> bool {
         let Some((record, wanted)) = self.count_end(request, arrived, served) else { return false };
-        self.record_more(request, served, record, wanted);
+        self.record_more(request, served, record, held_until, wanted);
         wanted.for_heat
     }
 
@@ -34,7 +40,7 @@ impl Server {
             // Clients that may be unauthenticated must not evict the detailed records of real users.
             self.count_end(request, arrived, &served);
         } else {
-            self.record_end(request, arrived, &served);
+            self.record_end(request, arrived, None, &served);
         }
         served
     }
@@ -72,7 +78,14 @@ impl Server {
     }
 
     #[cold]
-    fn record_more(&self, request: &Request, served: &Served, mut record: Record, wanted: DetailReasons) {
+    fn record_more(
+        &self,
+        request: &Request,
+        served: &Served,
+        mut record: Record,
+        held_until: Option<Instant>,
+        wanted: DetailReasons,
+    ) {
         let header = requests::header(request);
         let view = self.shared.view.load();
         let routing = self.shared.routing(&view);
@@ -110,6 +123,7 @@ impl Server {
             let detailed = DetailedRecord {
                 trace,
                 stages,
+                held_us: held_until.map_or(0, |until| micros(until.into_std() - record.arrived)),
                 is_copy: header.hops != 0,
                 ..DetailedRecord::new(wanted.number, record)
             };

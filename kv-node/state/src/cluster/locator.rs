@@ -60,6 +60,7 @@ pub struct LeaderSearch {
     pub tried: Vec<NodeId>,
     deadline: Instant,
     held_since: Option<Instant>,
+    held_until: Option<Instant>,
 }
 
 impl LeaderSearch {
@@ -67,7 +68,21 @@ impl LeaderSearch {
     #[must_use]
     #[inline]
     pub fn new(deadline: Instant, tried: Vec<NodeId>) -> Self {
-        Self { tried, deadline, held_since: None }
+        Self { tried, deadline, held_since: None, held_until: None }
+    }
+
+    /// Records that the request was forwarded to `node` in vain. If that node has failed, the request has waited for its
+    /// successor there.
+    pub fn leave(&mut self, node: NodeId) {
+        self.tried.push(node);
+        self.held_until = Some(Instant::now());
+    }
+
+    /// Returns when the request last stopped waiting for a leader, if it ever waited.
+    #[must_use]
+    #[inline]
+    pub fn held_until(&self) -> Option<Instant> {
+        self.held_until
     }
 }
 
@@ -223,6 +238,7 @@ impl LeaderLocator {
         if matches!(self.plan_for_leader(header, shard, &search.tried), RoutePlan::Hold(_)) {
             let _ = timeout_at(now + left.min(RECHECK_INTERVAL), events.next()).await;
             search.tried.clear();
+            search.held_until = Some(Instant::now());
         }
         true
     }

@@ -101,7 +101,7 @@ fn as_one(attempts: &[DetailedRecord]) -> Option<DetailedRecord> {
     let [first, .., last] = attempts else { return None };
     let took_us = u32::try_from(last.ended_us().saturating_sub(first.began_us)).unwrap_or(u32::MAX);
     let record = Record { arrived: first.record.arrived, took_us, ..last.record };
-    Some(DetailedRecord { record, began_us: first.began_us, stages: Stages::One(STAGE), ..*last })
+    Some(DetailedRecord { record, began_us: first.began_us, stages: Stages::One(STAGE), held_us: 0, ..*last })
 }
 
 pub(super) fn ended_us(record: &RequestRecord) -> u64 {
@@ -109,7 +109,7 @@ pub(super) fn ended_us(record: &RequestRecord) -> u64 {
 }
 
 pub(super) fn is_forward(record: &RequestRecord) -> bool {
-    record.stages.first().is_some_and(|stage| stage.name == "forward")
+    record.stages.last().is_some_and(|stage| stage.name == "forward")
 }
 
 /// Whether `copy` is the record of `attempt` on the node that it was forwarded to.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use kv_proto::pb::admin::v1::{Cause, Event, EventKind, ExplainResponse, RequestRecord};
 
 use super::attempts::{CLOCK_SKEW_US, Request, ended_us, is_copy, is_forward};
+use super::record::HOLD;
 
 /// How far before a request to search for elections. A client that waits for a dead leader leaves no record until it
 /// reaches the new one, at most one attempt timeout later.
@@ -60,7 +61,7 @@ pub fn explain(mut records: Vec<RequestRecord>, witnesses: &[NodeEvents], slow: 
     let slowest = request.attempts().max_by_key(|attempt| attempt.took_us).unwrap_or(request.last);
     causes.extend(stalls(served(slowest, &records), witnesses));
     causes.truncate(CAUSES_MAX);
-    let mut summary = summary(request, &records, witnesses);
+    let mut summary = summary(request, &records);
     let (began, ended) = span(&records);
     summary = match requests.len() {
         1 => format!("This {summary}"),
@@ -83,7 +84,7 @@ fn served<'a>(attempt: &'a RequestRecord, records: &'a [RequestRecord]) -> &'a R
 }
 
 /// Summarizes the request as the client saw it, and then as the node that finally served it did.
-fn summary(request: &Request<'_>, records: &[RequestRecord], witnesses: &[NodeEvents]) -> String {
+fn summary(request: &Request<'_>, records: &[RequestRecord]) -> String {
     let last = request.last;
     let served = served(request.last, records);
     let mut text = format!("{} took {}", last.call, time(request.took_us()));
@@ -93,8 +94,8 @@ fn summary(request: &Request<'_>, records: &[RequestRecord], witnesses: &[NodeEv
         text += &format!(" in {count} attempts, {waited} of it waiting for {awaited}.");
         text += &format!(" The last attempt took {}", time(last.took_us));
     }
-    // A node held the attempt until the election. Its stages include that wait, and would suggest another cause.
-    if let Some(held_us) = time_until_election(last, witnesses).filter(|held_us| *held_us >= last.took_us / 2) {
+    let held_us = time_held(last, records);
+    if held_us > last.took_us / 2 {
         return format!("{text}, {} of it waiting for a leader.", time(held_us));
     }
     if served.node_id != last.node_id {
@@ -103,13 +104,13 @@ fn summary(request: &Request<'_>, records: &[RequestRecord], witnesses: &[NodeEv
     text + &at_node(served)
 }
 
-/// Returns the time from the start of a successful attempt to the last election that its shard held meanwhile.
-fn time_until_election(attempt: &RequestRecord, witnesses: &[NodeEvents]) -> Option<u64> {
-    let events = seen(witnesses).map(|(_, event)| event);
-    let elections = events.filter(|event| event.kind() == EventKind::Election && event.subject == attempt.shard_id);
-    let waits = elections.filter_map(|event| event.ended_us.checked_sub(attempt.began_us));
-    let longest = waits.filter(|wait_us| *wait_us <= attempt.took_us).max();
-    longest.filter(|_| attempt.failure.is_empty())
+/// Returns the time for which an attempt waited for a leader, on all nodes that it passed.
+fn time_held(attempt: &RequestRecord, records: &[RequestRecord]) -> u64 {
+    let copies = records.iter().filter(|copy| is_copy(copy, attempt));
+    let stages = copies.chain([attempt]).flat_map(|record| &record.stages);
+    let held_us = stages.filter(|stage| stage.name == HOLD).map(|stage| stage.took_us).fold(0, u64::saturating_add);
+    // A node that gives up on a forwarded request has waited at the same time as the other node.
+    held_us.min(attempt.took_us)
 }
 
 fn at_node(record: &RequestRecord) -> String {
@@ -123,6 +124,7 @@ fn at_node(record: &RequestRecord) -> String {
     }
     if let Some(stage) = record.stages.iter().max_by_key(|stage| stage.took_us) {
         let doing = match stage.name.as_str() {
+            HOLD => "waiting for a leader",
             "queue" => "waiting behind earlier writes or locks",
             "commit" => "waiting for the disks of a majority",
             "apply" => "being applied",
@@ -173,7 +175,7 @@ fn stalls(request: &RequestRecord, witnesses: &[NodeEvents]) -> Vec<Cause> {
         let weight = if event.kind() == EventKind::SlowDisk { STALL_DIVISOR } else { 1 };
         std::cmp::Reverse(event.longest_us.saturating_mul(weight))
     });
-    let is_written_here = request.stages.len() > 1;
+    let is_written_here = request.stages.iter().any(|stage| stage.name == "commit");
     let cause = |(node, event): (u64, &Event)| {
         let long = time(event.longest_us);
         let is_here = node == request.node_id;
@@ -267,6 +269,23 @@ mod tests {
             said(&[(1, 0, 2, "", ""), (1, 5, 3, "", "")]),
             "2 calls have this id, over 8ms. The slowest put took 3ms on node 1."
         );
+    }
+
+    #[test]
+    fn only_a_recorded_hold_is_a_wait_for_a_leader() {
+        let record = |node_id, stages: &[(&str, u64)]| RequestRecord {
+            node_id,
+            call: "put".to_owned(),
+            took_us: stages.iter().map(|(_, ms)| ms * 1000).sum(),
+            stages: stages.iter().map(|(name, ms)| RequestStage { name: (*name).into(), took_us: ms * 1000 }).collect(),
+            ..Default::default()
+        };
+        let election = Event { kind: EventKind::Election.into(), ended_us: 90_000, ..Default::default() };
+        let witnesses = [NodeEvents { node: 1, events: vec![election] }];
+        let summary = |records| explain(records, &witnesses, Duration::MAX).summary;
+        let relayed = vec![record(2, &[("hold", 40), ("forward", 60)]), record(1, &[("hold", 30), ("commit", 25)])];
+        assert_eq!(summary(relayed), "This put took 100ms, 70ms of it waiting for a leader.");
+        assert_eq!(summary(vec![record(1, &[("apply", 100)])]), "This put took 100ms on node 1, being applied.");
     }
 
     #[test]

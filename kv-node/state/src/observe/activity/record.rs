@@ -11,6 +11,9 @@ use kv_proto::pb::admin::v1::{RequestRecord, RequestStage};
 use kv_proto::pb::v1::TraceContext;
 use kv_raft::timeline::{EntryTiming, micros, now_us};
 
+/// The stage in which a request waits for its shard to have a leader.
+pub(super) const HOLD: &str = "hold";
+
 /// The short record that is kept of every request.
 #[derive(Clone, Copy, Debug)]
 pub struct Record {
@@ -41,6 +44,8 @@ pub struct DetailedRecord {
     pub trace: Option<TraceContext>,
     /// The breakdown of the request's latency.
     pub stages: Stages,
+    /// The part of the first stage in which the request waited for a leader, in microseconds.
+    pub held_us: u64,
     /// Whether another node forwarded the request, and so has a record of it too.
     pub is_copy: bool,
 }
@@ -61,7 +66,7 @@ impl DetailedRecord {
     #[must_use]
     pub fn new(number: u64, record: Record) -> Self {
         let began_us = now_us().saturating_sub(micros(record.arrived.elapsed()));
-        Self { number, record, began_us, trace: None, stages: Stages::Unknown, is_copy: false }
+        Self { number, record, began_us, trace: None, stages: Stages::Unknown, held_us: 0, is_copy: false }
     }
 
     /// Returns the response time in microseconds since the Unix epoch.
@@ -74,7 +79,7 @@ impl DetailedRecord {
     #[must_use]
     pub fn stages(&self) -> Vec<(&'static str, u64)> {
         let took = u64::from(self.record.took_us);
-        match self.stages {
+        let mut stages = match self.stages {
             Stages::Unknown => Vec::new(),
             Stages::One(name) => vec![(name, took)],
             Stages::Written(EntryTiming { proposed, committed, applied, .. }) => {
@@ -87,7 +92,13 @@ impl DetailedRecord {
                     ("answer", took - applied),
                 ]
             }
+        };
+        if let Some((_, first)) = stages.first_mut().filter(|_| self.held_us > 0) {
+            let held = self.held_us.min(*first);
+            *first -= held;
+            stages.insert(0, (HOLD, held));
         }
+        stages
     }
 
     /// Returns the keyspace's name; empty if the shard no longer exists.
@@ -147,5 +158,19 @@ impl FromStr for RequestId {
         trace.map(Self::Trace).or_else(|| text.split_once('-').and_then(numbered)).ok_or_else(|| {
             ServiceError::invalid("id", "is neither 32 hexadecimal digits nor NODE-NUMBER as `kvctl slow` shows it")
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hold_is_taken_out_of_the_first_stage() {
+        let record = Record { arrived: Instant::now(), took_us: 900, shard: ShardId(2), call: "get", failure: "" };
+        let stages = |stages, held_us| DetailedRecord { stages, held_us, ..DetailedRecord::new(1, record) }.stages();
+        assert_eq!(stages(Stages::One("read"), 0), [("read", 900)]);
+        assert_eq!(stages(Stages::One("forward"), 800), [("hold", 800), ("forward", 100)]);
+        assert!(stages(Stages::Unknown, 800).is_empty());
     }
 }
