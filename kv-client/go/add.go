@@ -73,7 +73,8 @@ type OutOfBoundsError struct {
 	// Current is the counter's value before this add.
 	Current int64
 
-	message string
+	message  string
+	attempts int
 }
 
 // Error returns a message that names the key and the bound.
@@ -83,10 +84,10 @@ func (e *OutOfBoundsError) Error() string {
 
 // Unwrap returns an [*Error] with the reason [ErrOutOfBounds].
 func (e *OutOfBoundsError) Unwrap() error {
-	return &Error{Reason: ErrOutOfBounds, Outcome: NotApplied, Attempts: 1, Message: e.message}
+	return &Error{Reason: ErrOutOfBounds, Outcome: NotApplied, Attempts: e.attempts, Message: e.message}
 }
 
-func outOfBounds(violation *pb.BoundViolation, operations []*pb.WriteOperation) error {
+func outOfBounds(violation *pb.BoundViolation, operations []*pb.WriteOperation, attempts int) error {
 	var add *pb.AddOperation
 	if violation.GetOperation() < uint32(len(operations)) {
 		add = operations[violation.GetOperation()].GetAdd()
@@ -98,5 +99,5 @@ func outOfBounds(violation *pb.BoundViolation, operations []*pb.WriteOperation) 
 		bound = fmt.Sprint("minimum is ", add.GetMin())
 	}
 	message := fmt.Sprintf("cannot add %d to key %q: it holds %d, and the %s", add.GetDelta(), key, current, bound)
-	return &OutOfBoundsError{key, int(violation.GetOperation()), current, message}
+	return &OutOfBoundsError{key, int(violation.GetOperation()), current, message, attempts}
 }

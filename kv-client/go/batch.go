@@ -129,13 +129,14 @@ func (c *Client) batch(ctx context.Context, reserve uint64, steps []Step) (Added
 		return Added{}, invalid("operations", "a batch needs at least one operation")
 	}
 	target := execute.Target{Key: keys[0], Others: keys[1:]}
-	response, err := ask(ctx, c, execute.Write, target, (*pb.PipelineReply).GetBatchWrite, func(header *pb.RequestHeader) *pb.PipelineCall {
+	answer, failure := c.scope.Execute(ctx, execute.Write, target, func(header *pb.RequestHeader) *pb.PipelineCall {
 		header.Reserve = reserve
 		request := &pb.BatchWriteRequest{Header: header, Conditions: b.conditions, Operations: b.operations}
 		return &pb.PipelineCall{Request: &pb.PipelineCall_BatchWrite{BatchWrite: request}}
 	})
+	response, err := responseOf(answer, failure, execute.Write, (*pb.PipelineReply).GetBatchWrite)
 	if violation := response.GetBoundViolation(); violation != nil {
-		return Added{}, outOfBounds(violation, b.operations)
+		return Added{}, outOfBounds(violation, b.operations, answer.Attempts)
 	}
 	result := Result{
 		Applied:         response.GetSucceeded(),

@@ -83,11 +83,16 @@ func (c *Client) String() string {
 
 // ask executes a request, and picks its response out of the reply.
 func ask[R any](ctx context.Context, c *Client, kind execute.Kind, target execute.Target, pick func(*pb.PipelineReply) *R, message execute.Message) (*R, error) {
-	reply, _, failure := c.scope.Execute(ctx, kind, target, message)
+	answer, failure := c.scope.Execute(ctx, kind, target, message)
+	return responseOf(answer, failure, kind, pick)
+}
+
+// responseOf returns the response that pick finds in an answer, or the request's error.
+func responseOf[R any](answer execute.Answer, failure *execute.Failure, kind execute.Kind, pick func(*pb.PipelineReply) *R) (*R, error) {
 	if failure != nil {
 		return nil, failed(failure)
 	}
-	if response := pick(reply); response != nil {
+	if response := pick(answer.Reply); response != nil {
 		return response, nil
 	}
 	return nil, unexpected(kind)

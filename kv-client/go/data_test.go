@@ -4,6 +4,7 @@ package kv_test
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"strings"
 	"testing"
@@ -42,6 +43,17 @@ func TestARangeDeletionThatFailsMidwayReportsItsProgress(t *testing.T) {
 		equal(t, result, kv.RangeDeleted{Deleted: 3, Version: 7})
 		equal(t, string(n.lastCall.Load().GetDeleteRange().GetCursor()), "d")
 	}
+}
+
+func TestAViolatedBoundReportsAllAttempts(t *testing.T) {
+	n := startNode(t, "ours")
+	n.scripted <- refusal("NO_LEADER")
+	refused := &pb.BatchWriteResponse{BoundViolation: &pb.BoundViolation{}}
+	n.scripted <- &pb.PipelineReply{Response: &pb.PipelineReply_BatchWrite{BatchWrite: refused}}
+	_, err := connect(t, endpoints(n)).Batch(t.Context(), kv.Add("a", -1, kv.AtLeast(0)))
+	fails(t, err, kv.ErrOutOfBounds, kv.NotApplied)
+	failure, _ := errors.AsType[*kv.Error](err)
+	equal(t, failure.Attempts, 2)
 }
 
 func TestOptionsThatAnOlderNodeIgnoresGiveNoWrongResult(t *testing.T) {

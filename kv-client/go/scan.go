@@ -200,10 +200,11 @@ func (s *scan) page(ctx context.Context) ([]*pb.KeyValue, error) {
 		return page.GetEntries(), err
 	}
 	target := execute.Target{Key: s.left.Start, Encoded: true}
-	reply, route, failure := s.client.scope.Execute(ctx, s.mode.kind(), target, s.message)
+	answer, failure := s.client.scope.Execute(ctx, s.mode.kind(), target, s.message)
 	if failure != nil {
 		return nil, failed(failure)
 	}
+	reply, route := answer.Reply, answer.Route
 	if reply.GetScan() == nil {
 		return nil, unexpected(execute.Read)
 	}

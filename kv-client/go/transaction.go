@@ -145,7 +145,7 @@ func (tx *Tx) needed() (alone, firsts []string) {
 // runs out.
 func (c *Client) takeTurn(ctx context.Context, reserve uint64, keys []string) {
 	// All ask the same node.
-	_, _, _ = c.scope.Execute(ctx, execute.Read, execute.Target{}, func(header *pb.RequestHeader) *pb.PipelineCall {
+	_, _ = c.scope.Execute(ctx, execute.Read, execute.Target{}, func(header *pb.RequestHeader) *pb.PipelineCall {
 		header.Reserve = reserve
 		return &pb.PipelineCall{Request: &pb.PipelineCall_TakeTurn{TakeTurn: &pb.TakeTurnRequest{Header: header, Keys: asBytes(keys)}}}
 	})

@@ -22,7 +22,8 @@ pub(crate) use crate::choice::Kind;
 use crate::choice::PreviousAttempts;
 use crate::connection::timeouts::next_timeout;
 use crate::connection::{
-    CallDeadline, CallFailure, FAST_CONNECT_TIMEOUT, REAUTHENTICATIONS_MAX, Reachability, Token, user_changed,
+    CallDeadline, CallFailure, FAST_CONNECT_TIMEOUT, LeaderCheck, REAUTHENTICATIONS_MAX, Reachability, Token,
+    user_changed,
 };
 use crate::core::{Core, header};
 use crate::error::Error;
@@ -94,6 +95,7 @@ impl Deadline {
 pub(crate) struct RoutedResponse {
     pub(crate) response: pipeline_reply::Response,
     pub(crate) route: Arc<ShardRoute>,
+    pub(crate) attempts: u32,
 }
 
 /// The state that a request keeps between attempts.
@@ -320,7 +322,7 @@ impl Scope {
         }
         let until = CallDeadline { at: deadline, extension: state.attempt_timeout, limit: operation.deadline.at };
         let check = choice.node.and_then(|asked| self.routes.leader_check(&route, asked, state.number));
-        match link.call(cluster, message, until, check).await {
+        match link.call(cluster, message, until, check.as_ref().map(|check| check as LeaderCheck<'_>)).await {
             Ok(response) => {
                 if let Some(header) = response.header() {
                     self.core.note_seen(header.timestamp);
@@ -328,7 +330,7 @@ impl Scope {
                         route.learn_leader(NodeId(header.node_id));
                     }
                 }
-                Ok(RoutedResponse { response, route })
+                Ok(RoutedResponse { response, route, attempts: state.number })
             }
             Err(error) => {
                 if state.outcome != Outcome::Unknown {

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
 use crate::connection::timeouts::next_setup_timeout;
-use crate::connection::{CallFailure, ConnectionError, LeaderCheck, Successors};
+use crate::connection::{CallFailure, ConnectionError};
 use crate::core::{Core, header};
 use crate::membership::reject_foreign_node;
 use crate::root_cause::{FailureHistory, all_unreachable};
@@ -127,12 +127,9 @@ impl RouteCache {
         route: &ShardRoute,
         asked: NodeId,
         attempt: u32,
-    ) -> Option<LeaderCheck> {
-        (attempt <= CHECKED_ATTEMPTS_MAX && route.leader() == Some(asked)).then(|| LeaderCheck {
-            successors: self.clone(),
-            position: route.range().start().clone(),
-            leader: asked,
-        })
+    ) -> Option<impl Fn() -> bool + Copy + Sync> {
+        let has_successor = move || self.has_successor(route.range().start(), asked);
+        (attempt <= CHECKED_ATTEMPTS_MAX && route.leader() == Some(asked)).then_some(has_successor)
     }
 
     /// Asks the node at `address` for the successors of `silent`. Its view of other leaders may be older than ours.
@@ -152,11 +149,10 @@ impl RouteCache {
         sleep(LOOKUP_INTERVAL).await;
         self.is_looking_up.store(false, Ordering::Relaxed);
     }
-}
 
-impl Successors for RouteCache {
-    /// While no successor is known, asks another replica in the background.
-    fn has_successor(self: Arc<Self>, position: &[u8], silent: NodeId) -> bool {
+    /// Returns whether the shard at an encoded key is known to have another leader than `silent`. If not, asks another
+    /// replica in the background.
+    fn has_successor(self: &Arc<Self>, position: &[u8], silent: NodeId) -> bool {
         let Some(route) = self.known().and_then(|routes| routes.at(position).cloned()) else { return false };
         if route.leader().is_some_and(|leader| leader != silent) {
             return true;

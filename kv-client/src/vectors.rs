@@ -79,6 +79,17 @@ fn failure(error: &ServiceError, change: impl Fn(&mut ErrorInfo)) -> pb::Failure
     failure
 }
 
+/// The response of a release before feature level 24 to a batch with an add.
+fn unknown_add() -> pb::Failure {
+    ServiceError::invalid("operations[1]", "is neither put nor delete nor expire").to_failure()
+}
+
+#[test]
+fn an_older_node_that_rejects_an_add_asks_for_an_upgrade() {
+    let error = ServiceError::from_failure(unknown_add());
+    assert!(matches!(&error, ServiceError::Refused { why, .. } if why.contains("kvctl upgrade finish")), "{error}");
+}
+
 fn failures() -> Vec<pb::Failure> {
     use ServiceError as E;
     let shard = ShardId(7);
@@ -130,6 +141,7 @@ fn failures() -> Vec<pb::Failure> {
     let strange = [
         failure(&E::NoLeader { shard, retry_after }, |info| info.reason = "OF_A_LATER_BUILD".to_owned()),
         failure(&E::DeadlineMissing, |info| info.domain = "proxy.example".to_owned()),
+        unknown_add(),
     ];
     errors.iter().map(|error| failure(error, |_| ())).chain(strange).collect()
 }

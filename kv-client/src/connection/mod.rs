@@ -28,7 +28,7 @@ pub(crate) use compression::stream_client;
 pub use credentials::Credentials;
 pub(crate) use credentials::REAUTHENTICATIONS_MAX;
 pub use error::{CallError, CallFailure, ConnectionError};
-pub(crate) use pending::{CallDeadline, LeaderCheck, Successors};
+pub(crate) use pending::{CallDeadline, LeaderCheck};
 pub use pool::{ConnectionOptions, NodeConnection, NodePool, is_here};
 pub(crate) use pool::{FAST_CONNECT_TIMEOUT, Reachability};
 #[doc(hidden)] // Public for the conformance test driver.

@@ -11,9 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use kv_proto::errors::{Explained, ServiceError};
-use kv_proto::ids::NodeId;
 use kv_proto::pb::v1::{PipelineCall, PipelineResponse, pipeline_reply};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -57,27 +55,27 @@ impl From<Instant> for CallDeadline {
     }
 }
 
-/// Finds out whether silent leaders have been replaced.
-pub(crate) trait Successors: Send + Sync {
-    /// Returns whether the shard at an encoded key is known to have another leader than `silent`. Does not block.
-    fn has_successor(self: Arc<Self>, position: &[u8], silent: NodeId) -> bool;
-}
+/// Returns whether a call's shard is known to have another leader than the called node. Does not block. It runs in the
+/// caller's task, and only while the stream is silent.
+pub(crate) type LeaderCheck<'a> = &'a (dyn Fn() -> bool + Sync);
 
-/// The arguments with which a call to a shard's leader asks for a successor.
-#[derive(Clone)]
-pub(crate) struct LeaderCheck {
-    pub(crate) successors: Arc<dyn Successors>,
-    pub(crate) position: Bytes,
-    pub(crate) leader: NodeId,
+/// A message from a stream to a caller.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly every notice is a result, so a box would cost each call")]
+pub(super) enum Notice {
+    Ended(CallResult),
+    /// The stream is silent. The next notice arrives on this channel.
+    Silent(oneshot::Receiver<Notice>),
 }
 
 struct PendingCall {
-    check: Option<LeaderCheck>,
+    /// Whether the caller has a [`LeaderCheck`].
+    is_checked: bool,
     sent: bool,
     deadline: CallDeadline,
     /// The connection's progress when the call started or was last extended.
     progress: u64,
-    answer: oneshot::Sender<CallResult>,
+    answer: oneshot::Sender<Notice>,
 }
 
 impl PendingCall {
@@ -132,8 +130,8 @@ impl Calls {
         id: u64,
         is_limited: bool,
         deadline: CallDeadline,
-        check: Option<LeaderCheck>,
-        answer: oneshot::Sender<CallResult>,
+        is_checked: bool,
+        answer: oneshot::Sender<Notice>,
     ) -> Result<(), CallFailure> {
         let is_first = {
             let mut state = self.state.lock();
@@ -146,7 +144,7 @@ impl Calls {
                 return Err(ServiceError::Overloaded { queue, retry_after: WINDOW_RETRY }.into());
             }
             let progress = self.progress.load(Ordering::Relaxed);
-            state.waiting.insert(id, PendingCall { check, sent: false, deadline, progress, answer });
+            state.waiting.insert(id, PendingCall { is_checked, sent: false, deadline, progress, answer });
             state.silent_since.get_or_insert_with(Instant::now);
             let is_first = state.next_timeout.is_none_or(|at| deadline.at < at);
             if is_first {
@@ -200,7 +198,7 @@ impl Calls {
         }
         for (answer, response) in answers {
             // A caller that just gave up does not listen any more.
-            let _ = answer.send(to_answer(response));
+            let _ = answer.send(Notice::Ended(to_answer(response)));
         }
     }
 
@@ -218,7 +216,7 @@ impl Calls {
             (expired, state.next_timeout)
         };
         for call in expired {
-            self.time_out(call);
+            let _ = call.answer.send(Notice::Ended(self.timed_out(call.sent)));
         }
         next_timeout
     }
@@ -236,33 +234,47 @@ impl Calls {
         }
     }
 
-    /// Times out the calls of a silent stream whose shards have other leaders.
+    /// Makes the callers of a silent stream check whether their shards have other leaders.
     pub(super) async fn monitor_silence(&self) {
         loop {
             let silence = self.state.lock().silent_since.map_or(Duration::ZERO, |since| since.elapsed());
             if silence >= SILENCE_TIMEOUT {
-                self.expire_superseded();
+                self.notify_of_silence();
             }
             sleep(silence_check_delay(silence)).await;
         }
     }
 
-    fn expire_superseded(&self) {
-        // The checks use the pool, whose locks come before this one.
-        let checks =
-            Vec::from_iter(self.state.lock().waiting.iter().filter_map(|(id, call)| Some((*id, call.check.clone()?))));
-        for (id, LeaderCheck { successors, position, leader }) in checks {
-            if successors.has_successor(&position, leader) {
-                let call = self.state.lock().waiting.remove(&id);
-                if let Some(call) = call {
-                    self.time_out(call);
-                }
+    fn notify_of_silence(&self) {
+        for call in self.state.lock().waiting.values_mut().filter(|call| call.is_checked) {
+            let (sender, next) = oneshot::channel();
+            let _ = std::mem::replace(&mut call.answer, sender).send(Notice::Silent(next));
+        }
+    }
+
+    /// Waits for the result of call `id`, or until `check` finds a successor. Cancel safe.
+    pub(super) async fn result(
+        &self,
+        id: u64,
+        answer: &mut oneshot::Receiver<Notice>,
+        check: Option<LeaderCheck<'_>>,
+    ) -> Result<CallResult, oneshot::error::RecvError> {
+        loop {
+            match (&mut *answer).await? {
+                Notice::Ended(result) => return Ok(result),
+                Notice::Silent(next) => *answer = next,
+            }
+            // A call that is no longer registered has a result.
+            if check.is_some_and(|has_successor| has_successor())
+                && let Some(sent) = self.leave(id)
+            {
+                return Ok(self.timed_out(sent));
             }
         }
     }
 
-    fn time_out(&self, PendingCall { sent, answer, .. }: PendingCall) {
-        let _ = answer.send(Err(ConnectionError::TimedOut { address: self.address.clone(), sent }.into()));
+    fn timed_out(&self, sent: bool) -> CallResult {
+        Err(ConnectionError::TimedOut { address: self.address.clone(), sent }.into())
     }
 
     pub(crate) fn close(&self, failed: bool, why: String) {
@@ -276,7 +288,7 @@ impl Calls {
             std::mem::take(&mut state.waiting)
         };
         for waiting in waiting.into_values() {
-            let _ = waiting.answer.send(Err(self.lost(&closed, waiting.sent).into()));
+            let _ = waiting.answer.send(Notice::Ended(Err(self.lost(&closed, waiting.sent).into())));
         }
     }
 
@@ -298,14 +310,18 @@ fn to_answer(response: Option<pipeline_reply::Response>) -> CallResult {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
     use kv_proto::pb::v1::PipelineReply;
+    use tokio::time::timeout;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn a_full_window_holds_back_writes_until_it_is_lifted_or_expires() {
         let calls = Calls::new(Arc::from("nowhere"), Arc::default());
-        let enter = |id, is_write| calls.enter(id, is_write, Instant::now().into(), None, oneshot::channel().0).is_ok();
+        let enter =
+            |id, is_write| calls.enter(id, is_write, Instant::now().into(), false, oneshot::channel().0).is_ok();
         let reply = |id, calls_max| {
             calls.complete(PipelineResponse { replies: vec![PipelineReply { id, response: None }], calls_max });
         };
@@ -321,37 +337,28 @@ mod tests {
         assert!(enter(7, true));
     }
 
-    /// Only the shard at `moved` has a successor.
-    struct OneSuccessor;
-
-    impl Successors for OneSuccessor {
-        fn has_successor(self: Arc<Self>, position: &[u8], _: NodeId) -> bool {
-            position == b"moved"
-        }
-    }
-
     #[tokio::test(start_paused = true)]
     async fn a_call_ends_early_only_if_its_stream_is_silent_and_its_leader_has_a_successor() {
         let calls = Calls::new(Arc::from("nowhere"), Arc::default());
-        let enter = |id, position: &'static str| {
-            let (sender, answer) = oneshot::channel();
-            let check =
-                LeaderCheck { successors: Arc::new(OneSuccessor), position: position.into(), leader: NodeId(1) };
-            calls.enter(id, false, Instant::now().into(), Some(check), sender).unwrap();
-            answer
+        let calls = &calls;
+        let enter = |id, has_successor: bool| {
+            let (sender, mut answer) = oneshot::channel();
+            calls.enter(id, false, Instant::now().into(), true, sender).unwrap();
+            async move { calls.result(id, &mut answer, Some(&|| has_successor)).await }
         };
         let story = async {
             sleep(SILENCE_TIMEOUT * 3).await;
-            let (moved, _stays) = (enter(1, "moved"), enter(2, "stays"));
+            let (mut moved, mut stays) = (pin!(enter(1, true)), pin!(enter(2, false)));
             for _ in 0..5 {
-                sleep(Duration::from_millis(600)).await;
+                assert!(timeout(Duration::from_millis(600), &mut moved).await.is_err());
                 calls.complete(PipelineResponse::default());
             }
             let last_response = Instant::now();
             assert!(moved.await.unwrap().unwrap_err().is_timeout());
             assert_eq!(last_response.elapsed(), SILENCE_TIMEOUT);
-            assert!(enter(3, "moved").await.unwrap().is_err());
+            assert!(enter(3, true).await.unwrap().is_err());
             assert_eq!(last_response.elapsed(), Duration::from_millis(725), "a later call does not wait as long again");
+            assert!(timeout(SILENCE_TIMEOUT, &mut stays).await.is_err());
             assert!(calls.count() == 1 && calls.closed().is_none());
         };
         tokio::select! {
@@ -368,15 +375,15 @@ mod tests {
         let [mut short, mut long] = [(1, 5), (2, 60)].map(|(id, limit)| {
             let (sender, answer) = oneshot::channel();
             let deadline = CallDeadline { at: at(2), extension: Duration::from_secs(2), limit: at(limit) };
-            calls.enter(id, false, deadline, None, sender).unwrap();
+            calls.enter(id, false, deadline, false, sender).unwrap();
             answer
         });
         for (now, next) in [(2, 4), (4, 5), (5, 6), (6, 8)] {
             calls.complete(PipelineResponse::default());
             assert_eq!(calls.expire(at(now)), Some(at(next)));
         }
-        assert!(short.try_recv().unwrap().is_err() && long.try_recv().is_err());
+        assert!(matches!(short.try_recv(), Ok(Notice::Ended(Err(_)))) && long.try_recv().is_err());
         assert_eq!(calls.expire(at(8)), None);
-        assert!(long.try_recv().unwrap().unwrap_err().is_timeout());
+        assert!(calls.result(2, &mut long, None).await.unwrap().unwrap_err().is_timeout());
     }
 }

@@ -36,7 +36,7 @@ use super::calls::header_mut;
 use super::compression::stream_client;
 use super::credentials::Credentials;
 use super::error::{CallFailure, ConnectionError};
-use super::pending::{CallDeadline, CallResult, Calls, Closed, LeaderCheck};
+use super::pending::{CallDeadline, CallResult, Calls, Closed, LeaderCheck, Notice};
 use super::timeouts::size_allowance;
 use super::token::Token;
 use super::write_window;
@@ -66,7 +66,7 @@ struct Queued {
 /// A registered call, as its caller holds it.
 struct StartedCall<'a> {
     give_up: CancelGuard<'a>,
-    answer: oneshot::Receiver<CallResult>,
+    answer: oneshot::Receiver<Notice>,
     /// The call itself if the queue was full.
     unsent: Option<Box<Queued>>,
     /// Whether the call carries the cluster id.
@@ -216,22 +216,23 @@ impl Link {
         cluster: &str,
         request: impl FnOnce(String) -> pipeline_call::Request,
         deadline: CallDeadline,
-        check: Option<LeaderCheck>,
+        check: Option<LeaderCheck<'_>>,
     ) -> CallResult {
         if let Some((why, _)) = &self.denied {
             return Err(why.clone().into());
         }
         // A block, so that the future keeps no space for the answer while it waits for a token.
         let refused = {
-            let StartedCall { give_up, mut answer, unsent, names } = self.begin(cluster, request, deadline, check)?;
+            let StartedCall { give_up, mut answer, unsent, names } =
+                self.begin(cluster, request, deadline, check.is_some())?;
             let ended = match unsent {
                 // Boxed, so that this rare path does not enlarge the future of every call.
-                Some(unsent) => Box::pin(self.send(*unsent, &mut answer)).await,
+                Some(unsent) => Box::pin(self.send(*unsent, self.calls.result(give_up.id, &mut answer, check))).await,
                 None => None,
             };
             let ended = match ended {
                 Some(ended) => ended,
-                None => answer.await,
+                None => self.calls.result(give_up.id, &mut answer, check).await,
             };
             let Ok(answer) = ended else { return Err(self.lost_answer(&give_up).into()) };
             give_up.answered();
@@ -267,7 +268,7 @@ impl Link {
         cluster: &str,
         request: impl FnOnce(String) -> pipeline_call::Request,
         mut deadline: CallDeadline,
-        check: Option<LeaderCheck>,
+        is_checked: bool,
     ) -> Result<StartedCall<'_>, CallFailure> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let named = if self.is_confirmed() { "" } else { cluster };
@@ -289,7 +290,7 @@ impl Link {
         }
         let (sender, answer) = oneshot::channel();
         let is_limited = queued.call.request.as_mut().is_some_and(write_window::is_limited);
-        self.calls.enter(id, is_limited, deadline, check, sender)?;
+        self.calls.enter(id, is_limited, deadline, is_checked, sender)?;
         let give_up = CancelGuard { calls: &self.calls, id };
         let unsent = match self.queue.try_send(queued) {
             Ok(()) => None,
@@ -303,11 +304,7 @@ impl Link {
     }
 
     /// Waits for capacity in the queue. Returns the call's result if the call ended first.
-    async fn send(
-        &self,
-        unsent: Queued,
-        answer: &mut oneshot::Receiver<CallResult>,
-    ) -> Option<Result<CallResult, oneshot::error::RecvError>> {
+    async fn send<T>(&self, unsent: Queued, answer: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             ended = answer => Some(ended),
             sent = self.queue.send(unsent) => {
@@ -475,10 +472,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_full_window_does_not_hold_back_renewals_and_releases() {
         let (link, _queue) = stuck();
-        link.calls.enter(0, false, Instant::now().into(), None, oneshot::channel().0).unwrap();
+        link.calls.enter(0, false, Instant::now().into(), false, oneshot::channel().0).unwrap();
         link.calls
             .complete(PipelineResponse { replies: vec![pb::PipelineReply { id: 99, response: None }], calls_max: 1 });
-        let is_admitted = |request| link.begin("", |_| request, Instant::now().into(), None).is_ok();
+        let is_admitted = |request| link.begin("", |_| request, Instant::now().into(), false).is_ok();
         let header = || Some(pb::RequestHeader { session: Some(pb::Session::default()), ..Default::default() });
         let delete =
             |key: &'static str| pipeline_call::Request::Delete(pb::DeleteRequest { header: header(), key: key.into() });
@@ -508,12 +505,12 @@ mod tests {
         let calls = Calls::new(Arc::from("nowhere"), Arc::default());
         let now = Instant::now();
         let (sender, mut answer) = oneshot::channel();
-        calls.enter(1, false, now.into(), None, sender).unwrap();
+        calls.enter(1, false, now.into(), false, sender).unwrap();
         let mut message = vec![PipelineCall { id: 1, request: None }];
         calls.send(&mut message, now);
         assert!(message.is_empty());
         assert_eq!(calls.expire(now), None);
-        let error = answer.try_recv().unwrap().unwrap_err();
+        let error = calls.result(1, &mut answer, None).await.unwrap().unwrap_err();
         assert!(matches!(error, CallFailure::Connection(ConnectionError::TimedOut { sent: false, .. })), "{error}");
     }
 }

@@ -30,7 +30,7 @@ impl From<AddError> for Error {
         match error {
             AddError::OutOfBounds(violation) => {
                 let error = ServiceError::Refused { why: violation.to_string(), force: String::new() };
-                Self::Service { error, outcome: Outcome::NotApplied, attempts: 1 }
+                Self::Service { error, outcome: Outcome::NotApplied, attempts: violation.attempts }
             }
             AddError::Failed(error) => error,
         }
@@ -53,6 +53,7 @@ pub struct OutOfBounds {
     pub min: i64,
     /// The highest permitted sum.
     pub max: i64,
+    attempts: u32,
 }
 
 impl OutOfBounds {
@@ -68,7 +69,12 @@ impl OutOfBounds {
             delta: add.delta,
             min: add.min.unwrap_or(i64::MIN),
             max: add.max.unwrap_or(i64::MAX),
+            attempts: 1,
         }
+    }
+
+    pub(super) fn after(self, attempts: u32) -> Self {
+        Self { attempts, ..self }
     }
 }
 

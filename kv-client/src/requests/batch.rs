@@ -320,7 +320,7 @@ async fn write_with_values(
     let answer = if operations.is_empty() { answer.map_err(Error::of_no_write) } else { answer }?;
     let response = super::response!(answer.response, BatchWrite)?;
     if let Some(violation) = response.bound_violation {
-        return Err(AddError::OutOfBounds(OutOfBounds::of(*violation, operations)));
+        return Err(AddError::OutOfBounds(OutOfBounds::of(*violation, operations).after(answer.attempts)));
     }
     let result = if response.succeeded {
         BatchResult::Applied { version: Timestamp(response.commit_timestamp), deleted: response.deleted }

@@ -325,3 +325,13 @@ async fn counts_and_reverse_pages_respect_the_options_of_the_scan() {
     let forward = scan.page(None).await.unwrap().next;
     assert_eq!(reverse.page(forward).await.unwrap_err().service(), Some(&ServiceError::CursorMismatch));
 }
+
+#[tokio::test]
+async fn a_violated_bound_reports_all_attempts() {
+    let cluster = Fake::hashed(1, 1);
+    let client = cluster.client().await;
+    client.put("a", "0").await.unwrap();
+    cluster.script(1, [Act::NotLeader(1)]);
+    let error = client.batch().add("a", -1, 0..).await.unwrap_err();
+    assert!(matches!(error, Error::Service { error: ServiceError::Refused { .. }, attempts: 2, .. }), "{error:?}");
+}

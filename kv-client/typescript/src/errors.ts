@@ -65,8 +65,8 @@ export class OutOfBoundsError extends ServiceError {
     /** The counter's value before this add. */
     readonly current: bigint;
 
-    constructor(message: string, violation: Pick<OutOfBoundsError, "key" | "operation" | "current">) {
-        super("OUT_OF_BOUNDS", message, { outcome: "NOT_APPLIED", attempts: 1 });
+    constructor(message: string, violation: Pick<OutOfBoundsError, "key" | "operation" | "current">, attempts = 1) {
+        super("OUT_OF_BOUNDS", message, { outcome: "NOT_APPLIED", attempts });
         this.key = violation.key;
         this.operation = violation.operation;
         this.current = violation.current;

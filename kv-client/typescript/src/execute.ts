@@ -58,6 +58,7 @@ export interface Answer<Case extends Request["$case"]> {
     readonly response: Extract<Response, { $case: Case }>["value"];
     /** By which it came. */
     readonly route: Route;
+    readonly attempts: number;
 }
 
 export async function execute<Case extends Request["$case"]>(
@@ -158,7 +159,7 @@ class Course implements Progress {
         return this.#asked?.node.address;
     }
 
-    async attempt(): Promise<{ response: Response["value"]; route: Route } | Failure> {
+    async attempt(): Promise<{ response: Response["value"]; route: Route; attempts: number } | Failure> {
         const { core } = this.#scope;
         const { kind, deadline, bytes, message, isRoutedByNode } = this.#operation;
         const { signal } = deadline;
@@ -213,7 +214,7 @@ class Course implements Progress {
         if (choice.nodeId === undefined && kind !== "read_anywhere" && !isRoutedByNode && served?.nodeId) {
             route.leader = served.nodeId;
         }
-        return { response: response.value, route };
+        return { response: response.value, route, attempts: this.attempts };
     }
 
     /** Prepares the next attempt and waits until it is due; throws if there is none. */

@@ -146,6 +146,10 @@ export function timedOut(address: string, isSent: boolean): Silence {
     return new Silence("timed_out", `${address} did not respond in time`, isSent);
 }
 
+/** How releases before feature level 24 reject an add, which they decode as an empty operation. */
+const UNKNOWN_OPERATION = "is neither put nor delete nor expire";
+const ADDS_UNSUPPORTED = "the node does not support adds: upgrade all nodes, then run `kvctl upgrade finish`";
+
 /** The failure of a request with an option that an older node ignored. */
 export function unsupported(feature: string): ErrorResponse {
     return new ErrorResponse(
@@ -164,6 +168,9 @@ function ours(failure: pb.Failure): ErrorResponse | undefined {
     const info = detail(failure, "google.rpc.ErrorInfo", ErrorInfo);
     if (info?.domain !== "kv.v1" || !RETRIES.has(info.reason)) {
         return undefined;
+    }
+    if (info.reason === "INVALID_REQUEST" && failure.message.includes(UNKNOWN_OPERATION)) {
+        return new ErrorResponse("REFUSED", ADDS_UNSUPPORTED);
     }
     const delay = detail(failure, "google.rpc.RetryInfo", RetryInfo)?.retryDelay;
     const error = new ErrorResponse(

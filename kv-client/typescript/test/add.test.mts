@@ -24,3 +24,12 @@ test("the values and the error of an add keep 64 bits in JSON", async (t) => {
     const error = await kv.batch({ operations: [{ add: "a", delta: -1, max: 0 }] }).catch((thrown: unknown) => thrown);
     assert.match(JSON.stringify(error), /"key":"a","operation":0,"current":"9223372036854775807"/);
 });
+
+test("a violated bound reports all attempts", async (t) => {
+    const { kv, tell } = await fake(t);
+    await tell("reply n1 outcome_unknown");
+    await assert.rejects(kv.batch({ operations: [{ add: "a", delta: -1, min: 0 }] }), {
+        reason: "OUT_OF_BOUNDS",
+        attempts: 2,
+    });
+});

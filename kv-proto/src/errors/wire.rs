@@ -268,12 +268,19 @@ fn to_rpc(error: &ServiceError, cause: &str) -> pb::Status {
 }
 
 /// Decodes a status. Returns `None` if its details do not follow this contract.
+/// How releases before feature level 24 reject an add, which they decode as an empty operation.
+const UNKNOWN_OPERATION: &str = "is neither put nor delete nor expire";
+
 fn from_rpc(rpc: &pb::Status) -> Option<Explained> {
     let info: pb::ErrorInfo = detail(rpc, "google.rpc.ErrorInfo")?;
     if info.domain != DOMAIN {
         return None;
     }
-    let error = ServiceError::from_details(&info.reason, &Details { rpc, info: &info })?;
+    let mut error = ServiceError::from_details(&info.reason, &Details { rpc, info: &info })?;
+    if matches!(error, ServiceError::Invalid { .. }) && rpc.message.contains(UNKNOWN_OPERATION) {
+        let why = "the node does not support adds: upgrade all nodes, then run `kvctl upgrade finish`".to_owned();
+        error = ServiceError::Refused { why, force: String::new() };
+    }
     Some(error.because(info.metadata.get("cause").cloned().unwrap_or_default()))
 }
 

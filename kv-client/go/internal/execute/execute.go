@@ -66,8 +66,15 @@ type request struct {
 	attemptTimeout time.Duration
 }
 
-// Execute gives the reply, and the route by which it came.
-func (s *Scope) Execute(ctx context.Context, kind Kind, target Target, message Message) (*pb.PipelineReply, *routes.Route, *Failure) {
+// Answer is the reply to a request, with the route by which it came.
+type Answer struct {
+	Reply    *pb.PipelineReply
+	Route    *routes.Route
+	Attempts int
+}
+
+// Execute sends a request until it succeeds or cannot be retried.
+func (s *Scope) Execute(ctx context.Context, kind Kind, target Target, message Message) (Answer, *Failure) {
 	header := &pb.RequestHeader{Keyspace: s.wireName()}
 	r := request{Scope: s, course: s.newCourse(ctx), kind: kind, target: target, call: message(header), header: header}
 	r.turn, r.attemptTimeout = rand.IntN(1<<16), s.options.AttemptTimeout
@@ -80,7 +87,7 @@ func (s *Scope) Execute(ctx context.Context, kind Kind, target Target, message M
 	for _, finish := range slices.Backward(finishes) {
 		finish(r.attempts, failure)
 	}
-	return reply, route, failure
+	return Answer{reply, route, r.attempts}, failure
 }
 
 // operation returns the call's name in the protocol.

@@ -173,6 +173,13 @@ func FromStatus(address string, err error) *Fault {
 	}
 }
 
+const (
+	// unknownOperation is how releases before feature level 24 reject an add, which they
+	// decode as an empty operation.
+	unknownOperation = "is neither put nor delete nor expire"
+	addsUnsupported  = "the node does not support adds: upgrade all nodes, then run `kvctl upgrade finish`"
+)
+
 func read(code codes.Code, message string, details []*anypb.Any) *Fault {
 	var info errdetails.ErrorInfo
 	detail(details, "google.rpc.ErrorInfo", &info)
@@ -183,6 +190,9 @@ func read(code codes.Code, message string, details []*anypb.Any) *Fault {
 			f.Retry = Elsewhere
 		}
 		return f
+	}
+	if info.GetReason() == "INVALID_REQUEST" && strings.Contains(message, unknownOperation) {
+		return &Fault{Reason: "REFUSED", Code: code, Message: addsUnsupported, Retry: Never}
 	}
 	f := &Fault{Reason: info.GetReason(), Code: code, Message: message, Retry: retry}
 	f.MayBeApplied = info.GetMetadata()["outcome"] != "NOT_APPLIED"

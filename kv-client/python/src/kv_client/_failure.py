@@ -103,6 +103,10 @@ def unsupported(feature: str) -> Failure:
 
 CLOSED = silent(Silence.CLOSED, "the client is closed")
 
+# How releases before feature level 24 reject an add, which they decode as an empty operation.
+_UNKNOWN_OPERATION = "is neither put nor delete nor expire"
+_ADDS_UNSUPPORTED = "the node does not support adds: upgrade all nodes, then run `kvctl upgrade finish`"
+
 
 def decode(status: pb.Failure) -> Failure:
     """What a status says. One from outside of the contract tells nothing of the outcome."""
@@ -111,6 +115,8 @@ def decode(status: pb.Failure) -> Failure:
         retry = Retry.ELSEWHERE if status.code == UNAVAILABLE else Retry.NEVER
         message = status.message or f"gRPC status {status.code}"
         return Failure(message, outcome=Outcome.UNKNOWN, retry=retry, code=status.code)
+    if info.reason == "INVALID_REQUEST" and _UNKNOWN_OPERATION in status.message:
+        return Failure(_ADDS_UNSUPPORTED, "REFUSED", code=status.code)
     metadata = dict(info.metadata)
     wait = _detail(status, "google.rpc.RetryInfo", pb.RetryInfo)
     faults = _detail(status, "google.rpc.BadRequest", pb.BadRequest)

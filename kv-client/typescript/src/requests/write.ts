@@ -89,7 +89,7 @@ export async function batch(scope: Scope, writes: Writes, deadline: Deadline): P
     if (!target) {
         throw invalid("operations", "a batch needs at least one operation");
     }
-    const { response } = await execute(scope, "batchWrite", {
+    const { response, attempts } = await execute(scope, "batchWrite", {
         kind: "write",
         target,
         others: keys,
@@ -103,20 +103,24 @@ export async function batch(scope: Scope, writes: Writes, deadline: Deadline): P
     });
     const { succeeded, commitTimestamp, deleted, failedCondition, current, values, boundViolation } = response;
     if (boundViolation) {
-        throw outOfBounds(boundViolation, operations);
+        throw outOfBounds(boundViolation, operations, attempts);
     }
     return succeeded
         ? withJson({ applied: true, version: commitTimestamp, deleted, ...(values.length > 0 && { values }) })
         : { applied: false, failedCondition, current: current && toEntry(current) };
 }
 
-function outOfBounds(violation: pb.BoundViolation, operations: pb.WriteOperation[]): OutOfBoundsError {
+function outOfBounds(
+    violation: pb.BoundViolation,
+    operations: pb.WriteOperation[],
+    attempts: number,
+): OutOfBoundsError {
     const { key, current } = violation;
     const operation = operations[violation.operation]?.operation;
     const { delta = 0n, min, max } = operation?.$case === "add" ? operation.value : {};
     const bound = min !== undefined && current + delta < min ? `minimum is ${min}` : `maximum is ${max}`;
     const message = `cannot add ${delta} to key ${JSON.stringify(key.toString())}: it holds ${current}, and the ${bound}`;
-    return withJson(new OutOfBoundsError(message, violation));
+    return withJson(new OutOfBoundsError(message, violation, attempts));
 }
 
 /** Changes when a key ceases to exist; whether there is such a key. */

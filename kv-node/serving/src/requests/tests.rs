@@ -123,7 +123,7 @@ fn each_bad_field_is_named_with_its_limit() {
             expiring(Some(When::AtMs(253_402_300_800_000))),
             &["expiry.at_ms: is 253402300800000; between 1 and 253402300799999"],
         ),
-        (batch(vec![], vec![None]), &["operations[0]: is neither put nor delete nor expire nor add"]),
+        (batch(vec![], vec![None]), &["operations[0]: is not a put, delete, expire or add"]),
         (
             batch(vec![condition(b"k", None)], vec![put(b"", 0), put(b"k", VALUE_BYTES_MAX + 1)]),
             &[

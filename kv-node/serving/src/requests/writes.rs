@@ -217,7 +217,7 @@ fn check_operation(field: &str, position: usize, operation: &WriteOperation, vio
         Some(WireOperation::Delete(delete)) => ("delete", &delete.key, &[], None),
         Some(WireOperation::Expire(expire)) => ("expire", &expire.key, &[], expire.expiry.as_ref()),
         Some(WireOperation::Add(add)) => ("add", &add.key, &[], add.expiry.as_ref()),
-        None => return violations.add(format!("{field}[{position}]"), "is neither put nor delete nor expire nor add"),
+        None => return violations.add(format!("{field}[{position}]"), "is not a put, delete, expire or add"),
     };
     violations.expiry(&format_args!("{field}[{position}].{kind}.expiry"), expiry);
     // Format the field's path only if there is a violation.

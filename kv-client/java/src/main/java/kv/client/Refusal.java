@@ -19,6 +19,12 @@ import org.jspecify.annotations.Nullable;
 final class Refusal extends Miss {
     private static final long serialVersionUID = 1;
 
+    /** How releases before feature level 24 reject an add, which they decode as an empty operation. */
+    private static final String UNKNOWN_OPERATION = "is neither put nor delete nor expire";
+
+    private static final String ADDS_UNSUPPORTED =
+            "the node does not support adds: upgrade all nodes, then run `kvctl upgrade finish`";
+
     /** Where sending the request again may help. */
     enum Again {
         NEVER,
@@ -54,6 +60,12 @@ final class Refusal extends Miss {
         Again again = info.getDomain().equals("kv.v1") ? again(info.getReason()) : null;
         if (again == null) {
             return foreign(Status.fromCodeValue(failure.getCode()).getCode(), failure.getMessage());
+        }
+        if (info.getReason().equals("INVALID_REQUEST") && failure.getMessage().contains(UNKNOWN_OPERATION)) {
+            Kv.Failure explained =
+                    failure.toBuilder().setMessage(ADDS_UNSUPPORTED).build();
+            ErrorInfo refused = info.toBuilder().setReason("REFUSED").build();
+            return new Refusal(explained, refused, again, null, Kv.RouteHint.getDefaultInstance());
         }
         Duration retryAfter = detail(failure, RetryInfo.class)
                 .map(RetryInfo::getRetryDelay)
