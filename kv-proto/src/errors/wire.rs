@@ -267,10 +267,10 @@ fn to_rpc(error: &ServiceError, cause: &str) -> pb::Status {
     rpc
 }
 
-/// Decodes a status. Returns `None` if its details do not follow this contract.
 /// How releases before feature level 24 reject an add, which they decode as an empty operation.
 const UNKNOWN_OPERATION: &str = "is neither put nor delete nor expire";
 
+/// Decodes a status. Returns `None` if its details do not follow this contract.
 fn from_rpc(rpc: &pb::Status) -> Option<Explained> {
     let info: pb::ErrorInfo = detail(rpc, "google.rpc.ErrorInfo")?;
     if info.domain != DOMAIN {

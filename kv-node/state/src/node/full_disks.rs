@@ -55,7 +55,8 @@ fn blocking_nodes(
     leader: Option<NodeId>,
     level: impl Fn(NodeId) -> Option<DiskLevel>,
 ) -> Vec<NodeId> {
-    let uses_reserve = shard.id() == SYSTEM_SHARD || leader.and_then(&level) >= Some(DiskLevel::Low);
+    // An unknown leader may be full too, and then its followers use their reserve.
+    let uses_reserve = shard.id() == SYSTEM_SHARD || leader.is_none_or(|node| level(node) >= Some(DiskLevel::Low));
     let refuses_from = if uses_reserve { DiskLevel::Exhausted } else { DiskLevel::Critical };
     let runs = |node| level(node).is_some();
     let refuses = |node| Some(node) != leader && level(node) >= Some(refuses_from);
