@@ -36,7 +36,7 @@ pub mod program_version;
 pub mod words;
 pub mod levels;
 pub mod schedules;
-mod staging;
+pub mod staging;
 mod expiry;
 mod operation;
 mod reply;

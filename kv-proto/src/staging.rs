@@ -4,6 +4,10 @@
 
 use crate::pb::admin::v1::Keyspace;
 
+/// The longest time for which etcd requests wait before a swap, and again after it. It covers an election of the
+/// catalog's leader.
+pub const PAUSE_TIMEOUT_MS: u64 = 10_000;
+
 impl Keyspace {
     /// Returns whether the keyspace is being prepared to replace another one. Backups and standbys leave it out.
     #[must_use]

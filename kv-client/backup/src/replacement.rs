@@ -13,7 +13,8 @@ use kv_client::latest::admin::{Catalog, CreateKeyspaceRequest, Keyspace, LinkRol
 use kv_client::{Client, Error, ServiceError};
 use kv_proto::levels::KEYSPACE_SWAP;
 use kv_proto::limits::NAME_BYTES_MAX;
-use tokio::time::{Instant, sleep};
+use kv_proto::staging::PAUSE_TIMEOUT_MS;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::etcd::require_level;
@@ -24,6 +25,7 @@ use crate::new_keyspace::create_and_wait;
 /// How long a swap is repeated while the catalog fails.
 const SWAP_TIMEOUT: Duration = Duration::from_secs(60);
 const SWAP_BACKOFF: Duration = Duration::from_millis(200);
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 struct Replaceable {
@@ -162,12 +164,40 @@ pub(crate) struct Swap<'c> {
 }
 
 impl Swap<'_> {
+    /// Replaces the keyspace, and waits until its successor serves. Returns a warning if the old keyspace may serve too.
+    pub(crate) async fn run(self) -> Result<Option<String>> {
+        self.swap().await?;
+        let is_frozen = timeout(Duration::from_millis(PAUSE_TIMEOUT_MS), self.await_freeze()).await.is_ok();
+        Ok((!is_frozen).then(|| {
+            format!(
+                "the old replicas of keyspace {} did not confirm that they have stopped serving: if their nodes are \
+                 running but cut off from the cluster, stop them, because writes that they accept are lost",
+                self.name
+            )
+        }))
+    }
+
+    fn replace_request(&self) -> UpdateKeyspaceRequest {
+        let name = self.name.clone();
+        UpdateKeyspaceRequest { name, replace_with_keyspace_id: Some(self.staging_id), ..Default::default() }
+    }
+
+    /// Waits until the controller has frozen the old shard, and therefore ended the pause of the new keyspace.
+    async fn await_freeze(&self) {
+        // A dry run of the completed swap returns the keyspace from the catalog's leader. Any other node may lag.
+        let read =
+            || async { self.client.admin().latest().dry_run().await?.update_keyspace(self.replace_request()).await };
+        let is_open = |keyspace: Keyspace| keyspace.etcd.is_some_and(|etcd| etcd.paused_until_ms == 0);
+        while !read().await.is_ok_and(|response| response.keyspace.is_some_and(is_open)) {
+            sleep(PAUSE_POLL_INTERVAL).await;
+        }
+    }
+
     /// Pauses the keyspace, and replaces it with its staging keyspace.
-    pub(crate) async fn run(self) -> Result<()> {
+    async fn swap(&self) -> Result<()> {
         let admin = self.client.admin().latest();
-        let unchanged = UpdateKeyspaceRequest { name: self.name.clone(), ..Default::default() };
-        let pause = UpdateKeyspaceRequest { pause_for_keyspace_id: Some(self.staging_id), ..unchanged.clone() };
-        let replace = UpdateKeyspaceRequest { replace_with_keyspace_id: Some(self.staging_id), ..unchanged };
+        let name = self.name.clone();
+        let pause = UpdateKeyspaceRequest { name, pause_for_keyspace_id: Some(self.staging_id), ..Default::default() };
         let deadline = Instant::now() + SWAP_TIMEOUT;
         loop {
             let paused = admin.update_keyspace(pause.clone()).await;
@@ -175,7 +205,7 @@ impl Swap<'_> {
             let refusal = paused.as_ref().err().and_then(Error::service);
             let is_refused =
                 matches!(refusal, Some(ServiceError::Refused { .. } | ServiceError::KeyspaceNotFound { .. }));
-            let swapped = if paused.is_ok() { admin.update_keyspace(replace.clone()).await } else { paused };
+            let swapped = if paused.is_ok() { admin.update_keyspace(self.replace_request()).await } else { paused };
             if swapped.is_ok() || is_refused || Instant::now() > deadline {
                 return swapped.map(drop).doing(|| format!("replace keyspace {}", self.name));
             }

@@ -128,17 +128,18 @@ pub struct PendingRestore<'c> {
 }
 
 impl PendingRestore<'_> {
-    /// Ends the restore, and puts each staging keyspace in place.
+    /// Ends the restore, and puts each staging keyspace in place. Returns further warnings that a user must see.
     ///
     /// # Errors
     /// If the cluster fails, or another restore has taken a keyspace over.
-    pub async fn finish(self) -> Result<()> {
+    pub async fn finish(self) -> Result<Vec<String>> {
         // A marker must not reach a keyspace with clients, where a resumed restore would bring deleted keys back.
         self.markers.finish().await?;
+        let mut warnings = Vec::new();
         for swap in self.swaps {
-            swap.run().await?;
+            warnings.extend(swap.run().await?);
         }
-        Ok(())
+        Ok(warnings)
     }
 }
 
@@ -168,8 +169,8 @@ pub async fn restore_with_report(
     options: &Options,
     progress: &Progress,
 ) -> Result<Report> {
-    let (report, pending) = restore_keyspaces(client, target, start, options, "", progress).await?;
-    pending.finish().await?;
+    let (mut report, pending) = restore_keyspaces(client, target, start, options, "", progress).await?;
+    report.warnings.extend(pending.finish().await?);
     Ok(report)
 }
 

@@ -20,6 +20,7 @@ mod copies;
 mod resize;
 mod split_size;
 mod recovered;
+mod deletion;
 pub mod actions;
 mod load;
 pub mod merge;

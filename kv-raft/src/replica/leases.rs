@@ -60,6 +60,8 @@ pub(super) struct ReleaseQueue {
 pub(super) struct EtcdState {
     generation: u64,
     is_closed: bool,
+    /// The Unix time in milliseconds until which etcd requests wait.
+    paused_until_ms: u64,
 }
 
 /// Tracks the [`RENEWAL_GRACE_PERIOD`] of a leader.
@@ -98,9 +100,10 @@ fn keys_per_command<'k>(keys: impl Iterator<Item = &'k Bytes>) -> usize {
 }
 
 impl Replica {
-    /// Sets the generation of the shard's etcd keyspace, and whether the keyspace refuses etcd clients.
-    pub fn set_etcd_state(&self, generation: u64, is_closed: bool) {
-        *self.etcd_state.lock() = Some(EtcdState { generation, is_closed });
+    /// Sets the generation of the shard's etcd keyspace, whether the keyspace refuses etcd clients, and until when their
+    /// requests wait.
+    pub fn set_etcd_state(&self, generation: u64, is_closed: bool, paused_until_ms: u64) {
+        *self.etcd_state.lock() = Some(EtcdState { generation, is_closed, paused_until_ms });
     }
 
     /// Returns the state of an etcd keyspace in the catalog and in the shard.
@@ -121,7 +124,9 @@ impl Replica {
             let is_due = !shard.is_paused && catalog.generation >= shard.generation;
             return is_due.then(|| EtcdOperation::Pause { generation: catalog.generation }.command());
         }
-        let has_opened = shard.is_paused && catalog.generation > shard.generation;
+        let has_opened = shard.is_paused
+            && catalog.generation > shard.generation
+            && self.context.clock.millis_or_wall() >= catalog.paused_until_ms;
         has_opened.then(|| EncodedCommand::etcd(&Call::default(), catalog.generation))
     }
 

@@ -24,10 +24,17 @@ impl Replica {
     /// stored actions, including those of older builds.
     pub const MERGE_STEP_TOO_LARGE: &'static str = "the rows that must move together are too large for one merge step";
 
-    /// Returns whether the shard has stopped serving because a merge is moving its keys.
+    /// Returns whether the shard has stopped serving, because a merge is moving its keys or its keyspace was replaced.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.context.data.replica_state(self.shard).is_ok_and(|held| held.progress().frozen)
+    }
+
+    /// Stops a shard that has no cross-shard transactions from serving, whichever replica leads it later. Idempotent.
+    pub async fn freeze(&self) -> Result<(), MembershipError> {
+        let (_, range_epoch) = self.range().map_err(|_| MembershipError::Stopped)?;
+        self.commit_admin(&AdminCommand::Freeze { range_epoch }).await?;
+        if self.is_frozen() { Ok(()) } else { Err(MembershipError::Busy) }
     }
 
     /// Freezes the shard if it is still at `range_epoch`, and returns its first keys as an encoded piece for a target

@@ -2,10 +2,12 @@
 //!
 //! Not here: a restore after a deletion (`recovery`); tenants and grants (`stores`).
 
+use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
+use kv_client::Client;
 use kv_client::latest::admin::{CreateKeyspaceRequest, ListKeyspacesRequest, UpdateKeyspaceRequest};
 use kv_proto::datetime;
 use kv_proto::levels::ETCD_COPIES;
@@ -82,11 +84,18 @@ async fn clients_of_all_nodes_see_a_replacement_as_one_compaction() -> Result<()
 async fn a_store_that_has_lost_its_quorum_is_replaced() -> Result<()> {
     let mut cluster = Cluster::start(one_node().nodes(3)).await?;
     cluster.voters(3).await?;
-    let seen = fill(&create(&cluster, "--replicas 1").await?).await?;
+    let etcd = create(&cluster, "--replicas 1").await?;
+    let seen = fill(&etcd).await?;
     let directory = tempfile::tempdir()?;
     let target = directory.path().display();
     run(&cluster, "keyspace delete default --yes", 0).await?;
-    run(&cluster, &format!("backup create {target}"), 0).await?;
+    let short_lease = wait::until("a backup with a lease that is shorter than the pause", HANG_TIMEOUT, || async {
+        let id = etcd.call(pb::LeaseGrantRequest { id: 0, ttl: 8 }).await?.id;
+        run(&cluster, &format!("backup create {target}"), 0).await?;
+        etcd.call(pb::LeaseRevokeRequest { id }).await?;
+        Ok(id)
+    })
+    .await?;
     let mut admin = cluster.admin().await?;
     let shard = admin.first_shard(STORE).await?;
     let lost = usize::try_from(admin.leader(shard).await?)?;
@@ -94,8 +103,61 @@ async fn a_store_that_has_lost_its_quorum_is_replaced() -> Result<()> {
     let is_down = || prints(&cluster, "keyspace create wide --replicas 7", 2, "only 2 active nodes");
     wait::until("the node to get no new replicas", HANG_TIMEOUT, is_down).await?;
 
-    run(&cluster, &format!("backup restore {target} --replace --yes"), 0).await?;
-    check_raised(&connect(&cluster, lost % 3 + 1).await?, seen, &["/large", "/leased", "/small"]).await?;
+    prints(&cluster, &format!("backup restore {target} --replace --yes"), 0, "did not confirm").await?;
+    let etcd = connect(&cluster, lost % 3 + 1).await?;
+    etcd.call(pb::LeaseRevokeRequest { id: short_lease }).await.context("the lease ended during the pause")?;
+    check_raised(&etcd, seen, &["/large", "/leased", "/small"]).await?;
+    cluster.finish_storm().await
+}
+
+/// Creates an empty staging keyspace for the store, and returns the two steps of its swap.
+async fn stage(client: &Client) -> Result<[UpdateKeyspaceRequest; 2]> {
+    let staging = CreateKeyspaceRequest {
+        name: "staging".to_owned(),
+        etcd: true,
+        replicas: 1,
+        replaces_keyspace_id: client.keyspace(STORE).routes().await?.keyspace().0,
+        ..Default::default()
+    };
+    let staging_id =
+        client.admin().latest().create_keyspace(staging).await?.keyspace.map(|created| created.keyspace_id);
+    let unchanged = UpdateKeyspaceRequest { name: STORE.to_owned(), ..Default::default() };
+    Ok([
+        UpdateKeyspaceRequest { pause_for_keyspace_id: staging_id, ..unchanged.clone() },
+        UpdateKeyspaceRequest { replace_with_keyspace_id: staging_id, ..unchanged },
+    ])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_misses_a_swap_serves_nothing_once_the_new_store_is_open() -> Result<()> {
+    let cluster = Cluster::start(one_node().nodes(3)).await?;
+    cluster.voters(3).await?;
+    // With one replica, no other node can take the leadership or the quorum from the outdated leader.
+    create(&cluster, "--replicas 1").await?.put("/old", "v").await?;
+    let client = cluster.client().await?;
+    let [pause, swap] = stage(&client).await?;
+    let mut admin = cluster.admin().await?;
+    let shard = admin.first_shard(STORE).await?;
+    let leader = usize::try_from(admin.leader(shard).await?)?;
+    let outdated = connect(&cluster, leader).await?;
+    // A node does not use a catalog that it cannot save, as on a full disk.
+    let obstacle = cluster.node(leader).data_dir().join("catalog.tmp");
+    wait::until("the catalog's temporary file to be free", HANG_TIMEOUT, || async { Ok(fs::create_dir(&obstacle)?) })
+        .await?;
+
+    let admin = client.admin().latest();
+    wait::until("the new store to open", HANG_TIMEOUT, || async {
+        admin.update_keyspace(pause.clone()).await?;
+        let store = admin.update_keyspace(swap.clone()).await?.keyspace.and_then(|store| store.etcd);
+        ensure!(store.is_some_and(|etcd| etcd.paused_until_ms == 0), "{store:?}");
+        Ok(())
+    })
+    .await?;
+    let (write, read) = tokio::join!(outdated.put("/lost", "v"), outdated.get("/old"));
+    ensure!(write.is_err() && read.is_err(), "the old store answered: {write:?}, {read:?}");
+
+    fs::remove_dir(&obstacle)?;
+    ensure!(contents(&connect(&cluster, leader).await?).await?.is_empty());
     cluster.finish_storm().await
 }
 
@@ -249,23 +311,12 @@ async fn a_pause_without_a_swap_expires_and_then_allows_no_swap() -> Result<()> 
     let seen = etcd.put("/kept", "v").await?;
     let client = cluster.client().await?;
     let admin = client.admin().latest();
-    let replaces_keyspace_id = client.keyspace(STORE).routes().await?.keyspace().0;
-    let staging = CreateKeyspaceRequest {
-        name: "staging".to_owned(),
-        etcd: true,
-        replicas: 1,
-        replaces_keyspace_id,
-        ..Default::default()
-    };
-    let staging_id = admin.create_keyspace(staging).await?.keyspace.map(|created| created.keyspace_id);
-    let unchanged = UpdateKeyspaceRequest { name: STORE.to_owned(), ..Default::default() };
-    let pause = UpdateKeyspaceRequest { pause_for_keyspace_id: staging_id, ..unchanged.clone() };
+    let [pause, swap] = stage(&client).await?;
     let paused = admin.update_keyspace(pause).await?.keyspace.and_then(|store| store.etcd).context("no store")?;
     let end = UNIX_EPOCH + Duration::from_millis(paused.paused_until_ms);
 
     let etcd = connect(&cluster, 1).await?;
     ensure!(end > UNIX_EPOCH && SystemTime::now() >= end, "a read was served during the pause");
-    let swap = UpdateKeyspaceRequest { replace_with_keyspace_id: staging_id, ..unchanged };
     let refusal = admin.update_keyspace(swap).await.err().context("the late swap succeeded")?;
     ensure!(refusal.to_string().contains("is not paused"), "{refusal}");
     ensure!(etcd.put("/next", "v").await? == seen + 1);

@@ -16,7 +16,7 @@ use kv_node_catalog::records::{Record, RecordKey, Records};
 use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState, Replica, ReplicaRole, Shard};
 
 use super::observed::{Group, Observed};
-use super::step::{GroupCheck, GroupStep, GroupStepKind, Step};
+use super::step::{GroupCheck, GroupCondition, GroupStep, GroupStepKind, Step};
 use super::{merge, split};
 use crate::edits::nodes::ended;
 use crate::edits::{learner_nodes, replica_on, voter_nodes};
@@ -309,8 +309,13 @@ pub fn settled(records: &Records, shard: &Shard, group: &Group) -> Option<(Shard
     after.epoch += 1;
     let left = shard.replicas.iter().map(|replica| replica.replica_id).filter(|replica| !group.names(*replica));
     let gone: BTreeSet<u64> = left.collect();
-    let check = GroupCheck { shard: shard.shard_id, epoch: shard.epoch, leader_node: group.leader_node, gone };
-    Some((after, (!check.gone.is_empty()).then_some(check)))
+    let check = (!gone.is_empty()).then_some(GroupCheck {
+        shard: shard.shard_id,
+        epoch: shard.epoch,
+        leader_node: group.leader_node,
+        condition: GroupCondition::Removed(gone),
+    });
+    Some((after, check))
 }
 
 fn catalog(change: &mut Change, action: &Action, what: &str) -> Step {

@@ -14,10 +14,10 @@ use kv_node_catalog::view::is_member;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{Action, KeyspaceState, MergeShardsRequest, Node, NodeState, Shard};
 
-use super::actions;
 use super::cluster_state::ClusterState;
 use super::observed::{Group, Observed};
 use super::step::{GroupStepKind, Step, catalog};
+use super::{actions, deletion};
 use crate::edits::merges::{self, reshaped};
 use crate::edits::nodes::holds;
 use crate::edits::{keyspaces, levels};
@@ -30,13 +30,15 @@ const ENDED_KEPT: usize = 100;
 const STARTUP_MS: u64 = 10_000;
 
 /// Whether nodes are about to make progress that only a poll reveals, and for which a caller or a repair waits: a node
-/// that has just joined starts, or reachable nodes elect a new shard's leader or persist a pending feature level.
+/// that has just joined starts, reachable nodes elect a new shard's leader or persist a pending feature level, or the
+/// shard of a replaced keyspace elects the leader that will freeze it.
 pub fn awaits_nodes(records: &Records, observed: &Observed) -> bool {
     let members = || records.nodes.values().filter(|node| is_member(node));
     let has_answered = |node: &Node| observed.alive.contains(&node.node_id);
     let is_starting = |node: &Node| !has_answered(node) && observed.now_ms.abs_diff(node.joined_ms) < STARTUP_MS;
     let is_pending = records.cluster.as_ref().map(levels::of_cluster).is_some_and(|(level, next)| next > level);
     members().any(is_starting)
+        || records.keyspaces.values().any(|keyspace| keyspace.state() == KeyspaceState::Deleting)
         || ((is_pending || records.shards.values().any(|shard| shard.creating)) && members().all(has_answered))
 }
 
@@ -125,10 +127,7 @@ impl ClusterState<'_> {
 
     fn deletions(&self) -> Vec<Step> {
         let deleting = self.records.keyspaces.values().filter(|keyspace| keyspace.state() == KeyspaceState::Deleting);
-        let step = |change, name: &str| catalog(change, &format!("erases keyspace {name}"));
-        deleting
-            .filter_map(|keyspace| step(keyspaces::erase(self.records, keyspace.keyspace_id), &keyspace.name))
-            .collect()
+        deleting.filter_map(|keyspace| deletion::next(self.records, self.observed, keyspace)).collect()
     }
 
     /// Persists the downtime of unreachable nodes, for later controllers and for operators.

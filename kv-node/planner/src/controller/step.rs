@@ -71,7 +71,7 @@ pub struct AutoSplit {
     pub why: String,
 }
 
-/// A check that a Raft group has committed the removal of replicas.
+/// A check that a Raft group has committed the precondition of a catalog change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupCheck {
     /// The shard.
@@ -80,8 +80,17 @@ pub struct GroupCheck {
     pub epoch: u64,
     /// The node that leads, as observed.
     pub leader_node: u64,
-    /// Replicas that must be neither voters nor learners.
-    pub gone: BTreeSet<u64>,
+    /// The precondition.
+    pub condition: GroupCondition,
+}
+
+/// The precondition of a [`GroupCheck`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GroupCondition {
+    /// These replicas are neither voters nor learners.
+    Removed(BTreeSet<u64>),
+    /// The shard serves no more requests. The check itself freezes it.
+    Frozen,
 }
 
 /// A step that the leader of a Raft group executes.

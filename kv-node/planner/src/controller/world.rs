@@ -23,7 +23,7 @@ use super::observed::{Group, Levels, Observed};
 use super::outlook::outlook;
 use super::plan::plan;
 use super::restarts::RestartTracker;
-use super::step::{AutoSplit, GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
+use super::step::{AutoSplit, GroupCheck, GroupCondition, GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
 use crate::edits::{bootstrap, levels, nodes, splits};
 
 const LAST_INDEX: u64 = 1000;
@@ -189,9 +189,10 @@ impl World {
         for step in steps {
             let result = match &step {
                 Step::Catalog { change, check, .. } => {
-                    let names = |check: &super::step::GroupCheck| {
+                    let names = |check: &GroupCheck| {
+                        let GroupCondition::Removed(gone) = &check.condition else { return false };
                         let group = self.groups.get(&check.shard);
-                        group.is_some_and(|group| check.gone.iter().any(|replica| group.names(*replica)))
+                        group.is_some_and(|group| gone.iter().any(|replica| group.names(*replica)))
                     };
                     if check.as_ref().is_some_and(names) {
                         Err("the group still names what leaves".to_owned())

@@ -259,7 +259,7 @@ impl Host {
                     replica.set_fast_failover(keyspace.fast_failover);
                     if let Some(etcd) = &keyspace.etcd {
                         let is_closed = etcd.is_restoring || view.links().refusal(keyspace.keyspace_id, 0).is_some();
-                        replica.set_etcd_state(etcd.generation, is_closed);
+                        replica.set_etcd_state(etcd.generation, is_closed, etcd.paused_until_ms);
                         // etcd clients watch at any node, and hand their locks over through watches.
                         replica.favour_latency();
                     }

@@ -215,7 +215,12 @@ impl PeerApi {
     async fn step(&self, request: ReplicaStepRequest) -> Result<ReplicaStepResponse, ServiceError> {
         self.check_cluster(&request.cluster_id)?;
         let shard = ShardId(request.shard_id);
-        let info = self.at_epoch(shard, request.planned_epoch).await?;
+        let info = if matches!(request.step, Some(Step::Freeze(_))) {
+            // The step is needed most when this node's catalog is outdated.
+            self.shared.view.load().shard(shard).cloned().ok_or(ServiceError::ShardNotFound { shard })?
+        } else {
+            self.at_epoch(shard, request.planned_epoch).await?
+        };
         let not_leader = || {
             let route = self.shared.view.load().route(&info, &self.shared.leaders);
             let hint = kv_proto::pb::v1::RouteHint { shard: Some(route), current: Vec::new() };
@@ -273,6 +278,10 @@ impl PeerApi {
             Some(Step::Thaw(step)) => {
                 let thawed = replica.thaw(step.range_epoch, &step.start).await;
                 thawed.map_err(|error| membership(shard, error, &not_leader))?;
+                return with_range(&replica, &info);
+            }
+            Some(Step::Freeze(_)) => {
+                replica.freeze().await.map_err(|error| membership(shard, error, &not_leader))?;
                 return with_range(&replica, &info);
             }
             Some(Step::Report(_)) => {

@@ -210,10 +210,9 @@ impl Context {
                 .warnings
                 .push("the backup also has users, roles and tenants, which only --users restores".to_owned());
         }
-        let Report { keyspaces: restored, warnings, recreated, resumed, .. } = &report;
         let returned = match options.users.filter(|_| !args.dry_run) {
             Some(users) => {
-                let original = restored.iter().filter(|one| !recreated.contains(&one.from));
+                let original = report.keyspaces.iter().filter(|one| !report.recreated.contains(&one.from));
                 let names = original.map(|one| (one.from.clone(), one.to.clone())).collect();
                 let returned = users.restore(&self.client, &names, args.overwrite).await;
                 returned.map_err(|error| failed(error).or_advise(RESUME_HINT))?
@@ -224,7 +223,8 @@ impl Context {
         if !args.dry_run {
             self.if_stopped(Failure::interrupted("interrupted").advise(hint));
         }
-        pending.finish().await.map_err(|error| failed(error).or_advise(hint))?;
+        report.warnings.extend(pending.finish().await.map_err(|error| failed(error).or_advise(hint))?);
+        let Report { keyspaces: restored, warnings, resumed, .. } = &report;
         let json = json!({
             "backup": id,
             "dry_run": args.dry_run,

@@ -2,6 +2,7 @@
 //!
 //! Nodes learn of an edit at different times, so the old keyspace is paused before the swap. Otherwise a client could
 //! read the new keyspace on one node, and then the old one on another. The pause ends by itself if no swap follows.
+//! A node may miss both edits, so the new keyspace starts paused too, until the controller has frozen the old shard.
 //!
 //! Invariants: a staging keyspace refuses etcd clients; one edit moves the name, tenant, settings and grants.
 //!
@@ -13,11 +14,9 @@ use kv_node_catalog::lineage;
 use kv_node_catalog::records::{Record, RecordKey, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{EtcdKeyspace, Keyspace, KeyspaceState, UpdateKeyspaceRequest};
+use kv_proto::staging::PAUSE_TIMEOUT_MS;
 
 use super::etcd::is_closed_by_link;
-
-/// How long etcd requests wait for the swap. It covers an election of the catalog's leader.
-const PAUSE_TIMEOUT_MS: u64 = 10_000;
 
 /// Makes a new keyspace the staging keyspace of another one.
 pub(super) fn stage(
@@ -105,6 +104,7 @@ fn successor(replaced: &Keyspace, staging: &Keyspace, now_ms: u64) -> Keyspace {
     let etcd = EtcdKeyspace {
         generation: now_ms.max(staging.etcd.unwrap_or_default().generation.saturating_add(1)),
         original_keyspace_id: replaced.store_id(),
+        paused_until_ms: now_ms + PAUSE_TIMEOUT_MS,
         ..EtcdKeyspace::default()
     };
     let mut successor = Keyspace {

@@ -11,8 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::stream;
+use futures::{StreamExt as _, TryFutureExt as _, stream};
 use kv_node_base::config::{Config, live};
 use kv_node_base::time::now_ms;
 use kv_node_base::{log, stalls};
@@ -24,7 +23,7 @@ use kv_node_planner::controller::observed::{Observed, SharedObservation, Sizes};
 use kv_node_planner::controller::plan::{awaits_nodes, plan};
 use kv_node_planner::controller::restarts::RestartTracker;
 use kv_node_planner::controller::step::{
-    AutoSplit, GroupCheck, GroupStep, GroupStepKind, Merge, MergeParticipant, Step,
+    AutoSplit, GroupCheck, GroupCondition, GroupStep, GroupStepKind, Merge, MergeParticipant, Step,
 };
 use kv_node_planner::controller::transfers::Transfers;
 use kv_node_planner::edits::splits;
@@ -34,7 +33,7 @@ use kv_proto::keys::SLOT_PREFIX_BYTES;
 use kv_proto::pb::admin::v1::{Shard, SplitShardRequest};
 use kv_proto::pb::raft::v1::replica_step_request::Step as WireStep;
 use kv_proto::pb::raft::v1::{
-    AbsorbStep, AddLearnerStep, CedeStep, ChangeVotersStep, FenceStep, FindSplitKeyStep, RemoveLearnerStep,
+    AbsorbStep, AddLearnerStep, CedeStep, ChangeVotersStep, FenceStep, FindSplitKeyStep, FreezeStep, RemoveLearnerStep,
     ReplicaStepRequest, ReportStep, SplitStep, ThawStep, TransferLeaderStep,
 };
 use kv_raft::replica::Replica;
@@ -446,15 +445,23 @@ impl Controller {
         STEP_TIMEOUT + self.host.context().transport().slowest_write() * STEP_WRITES
     }
 
-    /// Verifies that the group has committed the removal of the replicas that are about to leave the catalog.
+    /// Verifies at the group's leader that the precondition of a catalog change is committed.
     async fn check(&self, check: &GroupCheck) -> Result<(), String> {
-        let request = self.request(check.shard, check.epoch, WireStep::Report(ReportStep {}));
-        let response = self.peers.replica_step(NodeId(check.leader_node), request, self.step_timeout()).await;
-        let leader = response.map_err(|error| error.to_string())?.leader.unwrap_or_default();
-        let named = leader.voter_replica_ids.iter().chain(&leader.learner_replica_ids);
-        match named.into_iter().find(|replica| check.gone.contains(replica)) {
-            Some(replica) => Err(format!("replica {replica} is still in the group")),
-            None => Ok(()),
+        let ask = |step: WireStep| {
+            let request = self.request(check.shard, check.epoch, step);
+            let response = self.peers.replica_step(NodeId(check.leader_node), request, self.step_timeout());
+            response.map_err(|error| error.to_string())
+        };
+        match &check.condition {
+            GroupCondition::Frozen => ask(WireStep::Freeze(FreezeStep {})).await.map(drop),
+            GroupCondition::Removed(gone) => {
+                let leader = ask(WireStep::Report(ReportStep {})).await?.leader.unwrap_or_default();
+                let mut named = leader.voter_replica_ids.iter().chain(&leader.learner_replica_ids);
+                match named.find(|replica| gone.contains(replica)) {
+                    Some(replica) => Err(format!("replica {replica} is still in the group")),
+                    None => Ok(()),
+                }
+            }
         }
     }
 
