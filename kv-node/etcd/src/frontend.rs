@@ -126,7 +126,7 @@ impl Frontend {
         }
         if method == Method::Snapshot {
             decode::<()>(message)?;
-            let body = Box::pin(snapshot::serve(shard.clone(), &*caller, charge)).await?;
+            let body = Box::pin(snapshot::serve(shard.clone(), Arc::clone(&caller), charge)).await?;
             return Ok(until_stopped(self.while_permitted(body, shard, caller, Permission::snapshot()), stop));
         }
         let caller = &*caller;

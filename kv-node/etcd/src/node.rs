@@ -104,6 +104,10 @@ pub trait Caller: Send + Sync {
     /// action `audit_as`.
     fn check(&self, verb: Verb, keys: Option<Selection<'_>>, audit_as: Option<&str>) -> Result<(), ServiceError>;
 
+    /// Counts one more operation of an authorized request toward the rate limits. If a limit refuses it, returns the
+    /// time to wait.
+    fn count_operation(&self) -> Option<Duration>;
+
     /// Returns a stream that has an item whenever the result of [`Caller::check`] may have changed.
     fn access_changes(&self) -> BoxStream<'static, ()>;
 }

@@ -2,6 +2,7 @@
 //!
 //! The shard orders keys by name, and etcd by revision. A pass over the store selects the next names in etcd's order, as
 //! many as fit in memory, and their values are read as the client receives them. The first pass also measures the file.
+//! It counts as one operation, like a list. Later passes read no values, and each of their pages waits for the rate limits.
 //!
 //! Invariants: nothing is written to the node's disk but a pin; a stream that fails has no checksum.
 //!
@@ -12,11 +13,14 @@ mod window;
 mod file;
 mod bolt;
 
+use std::sync::Arc;
+
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_memory::Charge;
 use kv_proto::pb::etcd::etcdserverpb::SnapshotResponse;
+use tokio::time::sleep;
 
 use self::bolt::LEAF_BYTES;
 use self::file::{SnapshotFile, Totals};
@@ -43,10 +47,10 @@ const STEP_RECORDS_MAX: usize = 512;
 const STEP_KEY_BYTES: usize = 64 << 10;
 
 /// Serves Snapshot. `charge` is empty.
-pub(crate) async fn serve(shard: Shard, caller: &dyn Caller, mut charge: Charge) -> Result<Body, Error> {
-    let (source, deleted) = Source::open(shard, caller, &mut charge).await?;
+pub(crate) async fn serve(shard: Shard, caller: Arc<dyn Caller>, mut charge: Charge) -> Result<Body, Error> {
+    let (source, deleted) = Source::open(shard, &*caller, &mut charge).await?;
     let fixed_bytes = charge.bytes() + BUFFER_BYTES;
-    let records = SortedRecords { source, window: Window::default(), charge, fixed_bytes };
+    let records = SortedRecords { source, caller, window: Window::default(), charge, fixed_bytes };
     let next = |mut transfer: Transfer| async move {
         let message = transfer.next_message().await?;
         Ok::<_, Error>(message.map(|message| (message, transfer)))
@@ -58,6 +62,7 @@ pub(crate) async fn serve(shard: Shard, caller: &dyn Caller, mut charge: Charge)
 /// The leases and keys of a source, in the file's order.
 struct SortedRecords {
     source: Source,
+    caller: Arc<dyn Caller>,
     window: Window,
     /// Covers `fixed_bytes`, the window, and the values of the last step.
     charge: Charge,
@@ -65,7 +70,7 @@ struct SortedRecords {
 }
 
 impl SortedRecords {
-    /// Fills the window with one pass over the store.
+    /// Fills the window with one pass over the store. Only the first pass returns complete totals.
     async fn scan(&mut self, bytes_min: usize) -> Result<Totals, Error> {
         self.source.shard.reserve(&mut self.charge, self.fixed_bytes + bytes_min).await?;
         let bytes_max = self.charge.account().capacity() / WINDOW_DIVISOR;
@@ -73,7 +78,12 @@ impl SortedRecords {
         let mut totals = Totals::default();
         let mut from = Bytes::new();
         loop {
-            let page = self.source.index(from, &mut self.charge).await?;
+            while !self.window.is_first_pass()
+                && let Some(delay) = self.caller.count_operation()
+            {
+                sleep(delay).await;
+            }
+            let page = self.source.index(from, self.window.is_past_leases(), &mut self.charge).await?;
             totals.keys += page.keys.len() as u64;
             totals.bytes += page.bytes;
             totals.leases += page.leases.len() as u64;

@@ -290,6 +290,10 @@ impl kv_etcd::node::Caller for EtcdCaller {
         Err(error.into())
     }
 
+    fn count_operation(&self) -> Option<Duration> {
+        self.keyspace.server.count_operation(&self.caller, &self.keyspace.name).err()?.retry_after()
+    }
+
     fn access_changes(&self) -> BoxStream<'static, ()> {
         let catalog = self.keyspace.server.shared().current.watch();
         let expiry = if matches!(self.caller, Caller::User(_)) { EXPIRY_POLL_INTERVAL } else { Duration::MAX };

@@ -162,3 +162,27 @@ async fn a_snapshot_counts_as_one_operation_of_a_rate_limit() -> Result<()> {
     .await?;
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_repeated_scans_of_a_snapshot_wait_for_a_rate_limit() -> Result<()> {
+    let cluster = Cluster::start(one_node().line("memory_budget = \"128MiB\"")).await?;
+    run(&cluster, "tenant create shop", 0).await?;
+    let etcd = create(&cluster, "--tenant shop").await?;
+    put_long_keys(&etcd).await?;
+    fill(&etcd).await?;
+    let expected = etcd.call(range("/")).await?;
+    let mut stream = etcd.snapshot().await?;
+    let first = timeout(HANG_TIMEOUT, stream.receive()).await??;
+    run(&cluster, "tenant update shop --ops 1", 0).await?;
+    let lift_limit = async {
+        wait::until("a scan to reach the limit", HANG_TIMEOUT, || async {
+            ensure!(cluster.rate_limited_requests(1).await? > 0);
+            Ok(())
+        })
+        .await?;
+        run(&cluster, "tenant update shop --ops 0", 0).await
+    };
+    let (file, _) = tokio::try_join!(receive_rest(first, stream), lift_limit)?;
+    check_keys(file, expected)?;
+    cluster.finish().await
+}

@@ -118,9 +118,15 @@ impl Source {
         Ok(deleted)
     }
 
-    /// Lists leases and key names in key order. The page is not charged, so it must not be kept across a wait.
-    pub(super) async fn index(&mut self, index_from: Bytes, charge: &mut Charge) -> Result<SnapshotIndex, Error> {
-        let reply = self.read(SnapshotRead { index_from, ..SnapshotRead::default() }, charge).await?;
+    /// Lists key names in key order, with their size and the leases unless `keys_only`. The page is not charged, so it
+    /// must not be kept across a wait.
+    pub(super) async fn index(
+        &mut self,
+        index_from: Bytes,
+        keys_only: bool,
+        charge: &mut Charge,
+    ) -> Result<SnapshotIndex, Error> {
+        let reply = self.read(SnapshotRead { index_from, keys_only, ..SnapshotRead::default() }, charge).await?;
         reply.snapshot.ok_or(Error::IncompleteReply)
     }
 

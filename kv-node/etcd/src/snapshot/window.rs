@@ -41,6 +41,15 @@ impl Window {
         self.bytes
     }
 
+    pub(super) fn is_first_pass(&self) -> bool {
+        self.start.is_none()
+    }
+
+    /// Returns whether earlier passes have taken all leases.
+    pub(super) fn is_past_leases(&self) -> bool {
+        matches!(self.start, Some(Record::Key { .. }))
+    }
+
     pub(super) fn records(&self) -> impl Iterator<Item = &Record> {
         self.records.iter()
     }

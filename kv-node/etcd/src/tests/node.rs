@@ -196,6 +196,10 @@ impl Caller for ScriptedNode {
         Ok(())
     }
 
+    fn count_operation(&self) -> Option<Duration> {
+        None
+    }
+
     fn access_changes(&self) -> BoxStream<'static, ()> {
         stream::pending().boxed()
     }

@@ -25,7 +25,7 @@ use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_node_state::security::tenants::quotas::RateDecision;
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::access::v1::AuditLevel;
+use kv_proto::pb::access::v1::{AuditLevel, Tenant};
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 
@@ -218,13 +218,24 @@ impl Server {
         spent
     }
 
+    /// Charges further work of an admitted request to the rate limits of its caller and its tenant, without auditing it.
+    pub(crate) fn count_operation(&self, caller: &Caller, keyspace: &str) -> Result<(), ServiceError> {
+        let view = self.shared.view.load();
+        self.limit_caller(caller, &view)?;
+        let tenant = view.keyspace(keyspace).and_then(|keyspace| view.policies().tenant(keyspace.tenant_id));
+        tenant.map_or(Ok(()), |tenant| self.limit_tenant(tenant, Instant::now()))
+    }
+
+    fn limit_tenant(&self, tenant: &Tenant, now: Instant) -> Result<(), ServiceError> {
+        let RateDecision::RetryAfter(retry_after) = self.shared.quotas.spend(tenant, now) else { return Ok(()) };
+        self.metrics.count_rate_limited("tenant", &tenant.name);
+        Err(rate_limited(&format!("tenant {:?}", tenant.name), tenant.operations_per_second, retry_after))
+    }
+
     fn spend(&self, policy: &Policy, used: &RequestUsage<'_>) -> Result<(), ServiceError> {
         let Some(tenant) = &policy.tenant else { return Ok(()) };
         let now = Instant::now();
-        if let RateDecision::RetryAfter(retry_after) = self.shared.quotas.spend(tenant, now) {
-            self.metrics.count_rate_limited("tenant", &tenant.name);
-            return Err(rate_limited(&format!("tenant {:?}", tenant.name), tenant.operations_per_second, retry_after));
-        }
+        self.limit_tenant(tenant, now)?;
         if used.adds && self.shared.quotas.is_full(tenant, now) {
             let message = format!(
                 "the storage space of tenant {:?} has reached its quota of {}: raise it with `kvctl tenant \

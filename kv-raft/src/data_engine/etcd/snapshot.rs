@@ -36,21 +36,22 @@ impl ReadView {
             return Err(Refusal::FutureRevision.into());
         } else if request.keys.is_empty() {
             // A scan of the whole store would evict the blocks that other requests need.
-            reply.snapshot = Some(self.clone().without_caching().snapshot_index(shard, &request.index_from, at)?);
+            reply.snapshot = Some(self.clone().without_caching().snapshot_index(shard, request)?);
         } else {
             reply.page = Some(self.snapshot_values(shard, &request.keys, at)?);
         }
         Ok(reply)
     }
 
-    fn snapshot_index(&self, shard: &EtcdShard, first: &[u8], at: Timestamp) -> Result<SnapshotIndex, CallError> {
+    fn snapshot_index(&self, shard: &EtcdShard, request: &SnapshotRead) -> Result<SnapshotIndex, CallError> {
+        let at = Timestamp(request.commit);
         let mut index = SnapshotIndex { commit: at.0, ..SnapshotIndex::default() };
-        let Some(range) = shard.encode_range(Selection::new(first, &[0])) else { return Ok(index) };
+        let Some(range) = shard.encode_range(Selection::new(&request.index_from, &[0])) else { return Ok(index) };
         let spec = ScanSpec {
             range,
             limit_entries: ENTRIES_MAX,
             limit_bytes: PAGE_BYTES,
-            keys_only: false,
+            keys_only: request.keys_only,
             at: Some(at),
             reverse: false,
         };
@@ -59,14 +60,16 @@ impl ReadView {
         })?;
         let mut used_leases = BTreeSet::new();
         for ScanEntry { key, versioned } in page.entries {
-            if let Some(id) = LeaseId::of_key(shard.decode(&key)) {
+            if shard.is_visible(&key) {
+                let kv = shard.key_value(key.slice_ref(shard.decode(&key)), versioned);
+                if !request.keys_only {
+                    used_leases.extend((kv.lease != 0).then_some(kv.lease));
+                    index.bytes += kv.encoded_len() as u64;
+                }
+                index.keys.push(KeyValue { key: kv.key, mod_revision: kv.mod_revision, ..KeyValue::default() });
+            } else if let Some(id) = LeaseId::of_key(shard.decode(&key)).filter(|_| !request.keys_only) {
                 let ttl = lease_ttl_ms(&versioned.value).div_ceil(1000).cast_signed();
                 index.leases.push(LeaseGrantRequest { id: id.0.cast_signed(), ttl });
-            } else if shard.is_visible(&key) {
-                let kv = shard.key_value(key.slice_ref(shard.decode(&key)), versioned);
-                used_leases.extend((kv.lease != 0).then_some(kv.lease));
-                index.bytes += kv.encoded_len() as u64;
-                index.keys.push(KeyValue { key: kv.key, mod_revision: kv.mod_revision, ..KeyValue::default() });
             }
         }
         // The keys of a large lease outlive it by some revisions. Without the lease, etcd would keep them forever.
