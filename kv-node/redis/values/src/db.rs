@@ -19,7 +19,7 @@ mod script_clock;
 mod scripts;
 mod strings;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -120,8 +120,8 @@ pub struct Db {
     permissions: Option<Rights>,
     effects: Effects,
     functions: Option<functions::RegistryState>,
-    /// The rows of scripts that were not found in a replica that may be behind.
-    missing_scripts: BTreeSet<Bytes>,
+    /// The rows of scripts that were read from a replica that may be behind, with their versions if they exist.
+    script_versions: BTreeMap<Bytes, Option<u64>>,
 }
 
 impl Db {
@@ -143,7 +143,7 @@ impl Db {
             permissions: None,
             effects,
             functions: None,
-            missing_scripts: BTreeSet::new(),
+            script_versions: BTreeMap::new(),
         }
     }
 

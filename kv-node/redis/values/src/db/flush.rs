@@ -22,7 +22,7 @@ impl Db {
         self.store_field_expiry();
         let mut batch = Batch { conditions: Vec::new(), edits: self.edits };
         batch.conditions.extend(self.functions.and_then(|registry| registry.condition()));
-        batch.conditions.extend(self.missing_scripts.into_iter().map(|key| (key, None)));
+        batch.conditions.extend(self.script_versions);
         batch.edits.reserve(self.changed_keys);
         let mut unseen = Vec::new();
         for (key, head) in self.heads {

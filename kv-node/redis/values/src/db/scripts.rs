@@ -1,6 +1,6 @@
-//! Stores Lua scripts as rows of their Redis database, so that EVALSHA works on every node. Finding a script adds no
-//! condition to the commit, because its name is its hash. Missing one does: a replaced leader may lack the row, and its
-//! commit is routed to its successor.
+//! Stores Lua scripts as rows of their Redis database, so that EVALSHA works on every node. Reading a script from the
+//! local replica adds a condition to the commit, because a replaced leader may have missed a load or a flush, and its
+//! commit is routed to its successor. The row is in the round's own shard, so the condition needs no further request.
 
 use std::rc::Rc;
 
@@ -29,11 +29,16 @@ impl Db {
     /// Returns the source of a script by its lower-case SHA-1.
     pub fn script(&mut self, name: &str) -> Result<Option<Bytes>> {
         let key = key(name);
-        let text = self.stored_script(&key)?.map(|(text, _)| text);
-        if text.is_none() && self.source.rows.may_be_stale(&key) && self.edits.iter().all(|edit| edit.key != key) {
-            self.missing_scripts.insert(key);
+        if let Some(own) = self.last_edit(&key) {
+            return Ok(own.value.clone());
         }
-        Ok(text)
+        let mut row = self.source.rows.get(&key)?;
+        if self.source.rows.may_be_stale(&key) {
+            // A condition on the version of an expired row would never hold.
+            self.saw_expired |= row.take_if(|row| row.expires.is_some_and(|at| at <= self.context.now)).is_some();
+            self.script_versions.entry(key).or_insert(row.as_ref().map(|row| row.version));
+        }
+        Ok(row.map(|row| row.value))
     }
 
     /// Stores a script. `is_loaded` is true for SCRIPT LOAD. EVAL by a read-only user stores nothing.
@@ -86,8 +91,12 @@ impl Db {
         Err(CommandError::Abort("NOPERM this user has no permissions to write all keys of this database".to_owned()))
     }
 
+    fn last_edit(&self, key: &Bytes) -> Option<&Edit> {
+        self.edits.iter().rev().find(|edit| edit.key == key)
+    }
+
     pub(super) fn stored_script(&self, key: &Bytes) -> Result<Option<(Bytes, Option<u64>)>> {
-        if let Some(own) = self.edits.iter().rev().find(|edit| edit.key == key) {
+        if let Some(own) = self.last_edit(key) {
             return Ok(own.value.clone().map(|text| (text, own.expires)));
         }
         Ok(self.source.rows.get(key)?.map(|row| (row.value, row.expires)))

@@ -60,6 +60,23 @@ fn a_round_that_missed_a_script_does_not_commit_where_the_script_is_loaded() {
 }
 
 #[test]
+fn a_round_that_found_a_script_does_not_commit_after_a_flush() {
+    let memory = Memory::default();
+    let call = "EVALSHA 63143b6f8007b98c53ca2149822777b3566f9241 0";
+    let evaluate_at = |now| {
+        let rows: Rc<dyn Rows> = Rc::new(memory.clone());
+        evaluate(&[job_batch(&[call, call])], &rows, &Context { now, ..Context::default() }).unwrap()
+    };
+    memory.run("EVAL return 0");
+    let found = evaluate_at(1000);
+    assert!(found.batch.conditions.len() == 1 && memory.commit(&found.batch));
+    let expired = evaluate_at(1 << 40);
+    memory.run("SCRIPT FLUSH");
+    assert!(!memory.commit(&found.batch));
+    assert!(expired.saw_expired && memory.commit(&expired.batch), "an expired script counts as missing");
+}
+
+#[test]
 fn a_repeated_batch_gets_the_same_replies_and_is_applied_once() {
     let (memory, sent) = (Memory::default(), named(&["INCR a", "EXISTS a", "INCR a"]));
     let twice = [sent.clone(), sent];

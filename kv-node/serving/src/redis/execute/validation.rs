@@ -21,7 +21,7 @@ use kv_proto::limits::BATCH_OPERATIONS_MAX;
 use kv_raft::data_engine::ReadKeys;
 use kv_raft::replica::ReadMode;
 use kv_values::round::ExecutionRound;
-use kv_values::rows::Batch;
+use kv_values::rows::{Batch, is_script};
 use tokio::time::{timeout, timeout_at};
 
 use super::rows::{LocalReplica, READ_TIMEOUT, READS_AT_ONCE};
@@ -110,7 +110,9 @@ async fn validate_by_requests(database: &Database, batch: &Batch) -> Result<bool
         // That is also faster than a request for each key.
         database.can_stage()
     } else {
-        conditions.len() >= 2 && conditions.iter().any(|(_, version)| version.is_none())
+        // A script only has to exist at some time during the round, as when it is read from another shard.
+        let simultaneous = conditions.iter().filter(|(key, version)| version.is_none() || !is_script(key));
+        simultaneous.count() >= 2 && conditions.iter().any(|(_, version)| version.is_none())
     };
     if needs_log {
         match database.commit(batch.clone()).await {
