@@ -309,8 +309,9 @@ impl Run {
         let mut same = true;
         for (shard, sums) in shards {
             for (one, other) in sums.iter().zip(sums.iter().skip(1)) {
-                same &= one.1 == other.1;
-                if one.1 == other.1 && one.2 != other.2 {
+                same &= (&one.1, one.2) == (&other.1, other.2);
+                // Before its first entry, a learner is empty, whereas a replica that a split has created has data.
+                if one.1.is_some() && one.1 == other.1 && one.2 != other.2 {
                     return Err(format!("replicas of shard {shard} differ: {sums:?}"));
                 }
             }
