@@ -240,7 +240,8 @@ impl LeaderLocator {
             search.tried.clear();
             search.held_until = Some(Instant::now());
         }
-        true
+        // A node that has stopped its replicas meanwhile would relay the request, and could not report the outcome.
+        !self.capacity.is_closed()
     }
 
     /// Completes when a request that is being forwarded to `node` should stop waiting for it. `may_resend` returns whether
