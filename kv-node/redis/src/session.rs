@@ -239,7 +239,7 @@ impl Session {
         Ok(job)
     }
 
-    /// Like [`Self::admit`], but takes the permissions of a job that was admitted a moment ago.
+    /// Like [`Self::admit`], but takes the permissions of a job that was just admitted.
     pub(crate) fn admit_after(&self, earlier: &Job, database: u32, mut job: Job) -> Result<Job> {
         job.connection = earlier.connection;
         job.rights.clone_from(&earlier.rights);
