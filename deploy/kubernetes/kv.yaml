@@ -1,4 +1,4 @@
-# Generated from deploy/helm/kv by scripts/manifests (8e5d467d4042676d).
+# Generated from deploy/helm/kv by scripts/manifests (95b2f0a9b5e0b18d).
 # A secure three-node cluster. It needs the Secret `kv` and your image. See docs/kubernetes.md.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
