@@ -185,6 +185,15 @@ class ConflictingReads(unittest.TestCase):
                     self.assertEqual(len(values), 1, values)
                     self.assertGreaterEqual(values.pop(), floor)
 
+                def pins_are_released() -> None:
+                    taken, released = (
+                        metric(slow, f'kv_requests_served_total{{call="{call}_snapshot"}}')
+                        for call in ("take", "release")
+                    )
+                    self.assertTrue(0 < taken <= released, (taken, released))
+
+                until(pins_are_released)
+
 
 class OrderBetweenConnections(unittest.TestCase):
     """Orders that Redis has because it runs on one thread."""

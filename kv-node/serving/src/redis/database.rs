@@ -162,20 +162,44 @@ pub(super) fn check_level(shared: &NodeShared) -> Result<(), ServiceError> {
     requests::local::check_level(shared, &shared.view.load(), REDIS)
 }
 
+/// A snapshot of a database. Dropping it releases its pin, because a shard stores only a few pins separately.
+pub(super) struct PinnedSnapshot {
+    pub(super) at: Timestamp,
+    database: Database,
+    pin_id: u64,
+}
+
+impl Drop for PinnedSnapshot {
+    fn drop(&mut self) {
+        let Database { server, tasks, .. } = &self.database;
+        let header = Some(RequestHeader { keyspace: self.database.name.clone(), ..RequestHeader::default() });
+        let release =
+            Request::ReleaseSnapshot(pb::ReleaseSnapshotRequest { header, pin_id: self.pin_id, ..Default::default() });
+        let server = server.clone();
+        // If the release fails, the pin expires.
+        tasks.spawn(async move { drop(server.call(&Caller::Node, release, grpc_timeout(None)).boxed().await) });
+    }
+}
+
 impl Database {
-    /// Takes a snapshot of the database, which stays readable for [`COMMAND_TIMEOUT`]. Returns `None` if that fails.
-    pub(super) async fn take_snapshot(&self) -> Option<Timestamp> {
+    /// Takes a snapshot of the database, which stays readable for at most [`COMMAND_TIMEOUT`]. Returns `None` if that
+    /// fails.
+    pub(super) async fn take_snapshot(&self) -> Option<PinnedSnapshot> {
         let shards = self.server.shared().view.load().shards_of(self.space.id);
         // The attempt would only block the writers of the other shards.
         if !self.server.have_quorum(shards.iter().map(|shard| shard.id())) {
             return None;
         }
-        let pin = pb::SnapshotPin { purpose: "Redis read".to_owned(), ..Default::default() };
+        // An attempt that fails may leave pins too.
+        let mut snapshot =
+            PinnedSnapshot { at: Timestamp(0), database: self.clone(), pin_id: rand::random_range(1..u64::MAX) };
+        let pin = pb::SnapshotPin { id: snapshot.pin_id, purpose: "Redis read".to_owned(), ..Default::default() };
         let keep_ms = COMMAND_TIMEOUT.as_millis() as u64;
         let request = pb::TakeSnapshotRequest { keep_ms, pin: Some(pin.into()), ..Default::default() };
         let taken = timeout(SNAPSHOT_TIMEOUT, self.call(Request::TakeSnapshot(request))).await;
         let Ok(Ok(Response::TakeSnapshot(taken))) = taken else { return None };
-        Some(Timestamp(taken.snapshot_timestamp))
+        snapshot.at = Timestamp(taken.snapshot_timestamp);
+        Some(snapshot)
     }
 
     /// Reads a row linearizably, or from the snapshot.

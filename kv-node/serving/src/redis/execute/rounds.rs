@@ -213,7 +213,8 @@ impl Executor {
         apply_plan(plan, &mut context, database);
         let jobs = || job_batches.iter().flat_map(|job_batch| &job_batch.jobs);
         let wants_snapshot = plan.prefers_snapshot && jobs().all(round::only_reads);
-        let snapshot = if wants_snapshot { database.take_snapshot().await } else { None };
+        let pinned = if wants_snapshot { database.take_snapshot().await } else { None };
+        let snapshot = pinned.as_ref().map(|pinned| pinned.at);
         let local = match replica.filter(|_| snapshot.is_none()) {
             Some(replica) => Some(LocalReplica::open(replica).await.ok_or(RoundFailure::Unread)?),
             None => None,
