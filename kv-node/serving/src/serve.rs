@@ -221,6 +221,9 @@ impl Server {
             Ok(_) => return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new()))),
             Err(error) => return ControlFlow::Break(self.failed(&call, error)),
         };
+        if requests::counters::has_adds(&call.request) {
+            return ControlFlow::Continue(PendingCall::Runs(self.add_locally(call, target, keys)));
+        }
         match propose(&self.local(&target, call.admission.deadline), &call.request, &keys, PageEncoding::Patches, slot)
         {
             Ok(()) => ControlFlow::Continue(PendingCall::Proposed(Write { call, target })),
@@ -234,7 +237,29 @@ impl Server {
         Write { call, target }: Write,
         answer: ProposeResult,
     ) -> ControlFlow<Served, RequestFuture<'_>> {
-        match response(&self.local(&target, call.admission.deadline), &call.request, answer) {
+        let result = response(&self.local(&target, call.admission.deadline), &call.request, answer);
+        self.complete(call, result)
+    }
+
+    /// Returns a future that applies an unblocked write with adds, without routing it again.
+    fn add_locally(&self, call: AdmittedRequest, target: LocalTarget, keys: Keys) -> RequestFuture<'_> {
+        Box::pin(async move {
+            let result = self.add_to_counters(target, &call.request, keys, call.admission.deadline).await;
+            match self.complete(call, result) {
+                ControlFlow::Break(served) => served,
+                ControlFlow::Continue(running) => running.await,
+            }
+        })
+    }
+
+    /// Completes a write with the result of its first attempt on the local replica, or routes it again.
+    #[inline]
+    fn complete(
+        &self,
+        call: AdmittedRequest,
+        result: Result<Response, ServiceError>,
+    ) -> ControlFlow<Served, RequestFuture<'_>> {
+        match result {
             Ok(response) => {
                 let mut memory = self.response_memory();
                 match self.charge_response(&call.request, &response, &mut memory) {
@@ -461,7 +486,7 @@ impl Server {
         loop {
             self.wait(target, request, keys, deadline, &mut waiter).await?;
             let result = if requests::counters::has_adds(request) {
-                Box::pin(self.add_to_counters(target, request, keys, deadline)).await
+                Box::pin(self.add_to_counters(target.clone(), request, keys.clone(), deadline)).await
             } else {
                 let answers = ProposeResults::default();
                 propose(&call, request, keys, pages, answers.slot(0))?;

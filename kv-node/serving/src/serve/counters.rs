@@ -45,7 +45,10 @@ const ROUND_WRITES_MIN: usize = 16;
 /// condition earlier in its round.
 const STARVING_AFTER: u32 = 2;
 
-struct QueuedWrite {
+/// Boxed, because it is large, and moves through a queue and a round.
+type QueuedWrite = Box<CounterWrite>;
+
+struct CounterWrite {
     /// Its number in the order of arrival.
     arrival: u64,
     request: Request,
@@ -56,7 +59,7 @@ struct QueuedWrite {
     respond: oneshot::Sender<Result<Response, ServiceError>>,
 }
 
-impl QueuedWrite {
+impl CounterWrite {
     fn finish(self, result: Result<Response, ServiceError>) {
         // The request may have timed out.
         let _ = self.respond.send(result);
@@ -143,24 +146,17 @@ impl Server {
     /// Applies an increment, or a batch or prepare with adds, on the local replica.
     pub(super) async fn add_to_counters(
         &self,
-        target: &LocalTarget,
+        target: LocalTarget,
         request: &Request,
-        keys: &Keys,
+        keys: Keys,
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         let (respond, response) = oneshot::channel();
         let shard = target.shard.id();
         let arrival = self.counters.arrivals.fetch_add(1, Ordering::Relaxed);
         let guard = QueueGuard { queues: &self.counters, shard, arrival };
-        let write = QueuedWrite {
-            arrival,
-            request: request.clone(),
-            keys: keys.clone(),
-            target: target.clone(),
-            deadline,
-            times_outdated: 0,
-            respond,
-        };
+        let request = request.clone();
+        let write = Box::new(CounterWrite { arrival, request, keys, target, deadline, times_outdated: 0, respond });
         if self.counters.push(shard, write) {
             self.coordinator.spawn(self.clone().run_counter_rounds(shard));
         }
@@ -185,7 +181,7 @@ impl Server {
             // Other writes keep changing these counters. Make them wait, and risk less work meanwhile.
             let starving = outdated.iter().filter(|write| write.times_outdated >= STARVING_AFTER);
             let contended: BTreeSet<Bytes> =
-                starving.flat_map(QueuedWrite::counters).map(|(key, _)| key.clone()).collect();
+                starving.flat_map(|write| write.counters()).map(|(key, _)| key.clone()).collect();
             contended.iter().for_each(|key| reservations.hold(key, owner));
             if !reserved.is_empty() {
                 reservations.release(reserved.difference(&contended).map(|key| &key[..]), owner);
@@ -218,7 +214,7 @@ impl Server {
             proposals.push(is_due.then(|| self.propose_in_chain(&mut chain, write, results.slot(number))));
         }
         drop(chain);
-        let mut proposed = HashMap::with_capacity(round.len());
+        let mut proposed = BTreeMap::new();
         for (number, (write, proposal)) in std::mem::take(round).into_iter().zip(proposals).enumerate() {
             match proposal {
                 Some(Ok(impossible)) => _ = proposed.insert(number, (write, impossible)),
@@ -247,10 +243,10 @@ impl Server {
     fn propose_in_chain<'r>(
         &self,
         chain: &mut Chain<'r>,
-        write: &'r QueuedWrite,
+        write: &'r CounterWrite,
         slot: ResultSlot<'_>,
     ) -> Result<Option<RefusedAdd>, ServiceError> {
-        let QueuedWrite { request, keys, target, deadline, .. } = write;
+        let CounterWrite { request, keys, target, deadline, .. } = write;
         let call = self.local(target, *deadline);
         check_write(&call, request)?;
         call.follow(requests::header(request));

@@ -63,10 +63,9 @@ pub(in crate::serve) struct Waiter<'q> {
 impl Server {
     /// Returns whether a write must go through [`Server::wait`] instead of being proposed at once.
     pub(in crate::serve) fn is_blocked(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
-        // Only the slow path releases reservations, serves counters and waits for flow control.
+        // Only the slow path releases reservations and waits for flow control.
         let has_reservations = requests::header(request).reserve != 0;
         has_reservations
-            || counters::has_adds(request)
             || pacing::is_paced(target, request)
             || is_heartbeat(request)
             || self.is_reserved(request, keys)
