@@ -33,6 +33,11 @@ const WAIT_PERCENT_MAX: u32 = 60;
 const RETRY_AFTER_WAIT: Duration = Duration::from_millis(100);
 const RETRY_AFTER_FULL_LINE: Duration = Duration::from_secs(1);
 
+/// The transactions that a full line refuses get retry times this far apart, up to a limit. With one fixed delay, their
+/// retries would multiply the overload, and refusing them would take the CPU time of the commits.
+const RETRY_SPACING: Duration = Duration::from_millis(1);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
+
 /// The class of a transaction. Earlier variants go first, and each class is served in the order of arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
@@ -50,8 +55,26 @@ type Position = (Priority, u64);
 #[derive(Default)]
 struct State {
     arrivals: u64,
-    /// The running and waiting transactions of each key, with the signal that wakes them.
-    lines: HashMap<Bytes, BTreeMap<Position, Arc<Notify>>>,
+    lines: HashMap<Bytes, Line>,
+}
+
+/// The transactions of one key.
+#[derive(Default)]
+struct Line {
+    /// The running and waiting transactions, with the signal that wakes them.
+    members: BTreeMap<Position, Arc<Notify>>,
+    /// The retry time of the last transaction that found the line full.
+    last_retry: Option<Instant>,
+}
+
+impl Line {
+    /// Returns the delay before the retry of a transaction that finds the line full.
+    fn schedule_retry(&mut self, now: Instant) -> Duration {
+        let spaced = self.last_retry.map_or(now, |last| last + RETRY_SPACING);
+        let delay = spaced.saturating_duration_since(now).clamp(RETRY_AFTER_FULL_LINE, RETRY_AFTER_MAX);
+        self.last_retry = Some(now + delay);
+        delay
+    }
 }
 
 /// The transactions that this node coordinates, by the keys that they change.
@@ -101,14 +124,15 @@ impl CoordinatorQueue {
         advanced: &Arc<Notify>,
     ) -> Result<CoordinatorTicket<'_>, Contended> {
         let mut state = self.0.lock();
-        let is_full = |key: &&Bytes| state.lines.get(*key).is_some_and(|line| line.len() >= LINE_LENGTH_MAX);
-        if let Some(key) = keys.iter().find(is_full) {
-            return Err(Contended { key: key.clone(), retry_after: RETRY_AFTER_FULL_LINE });
+        for key in &keys {
+            if let Some(line) = state.lines.get_mut(key).filter(|line| line.members.len() >= LINE_LENGTH_MAX) {
+                return Err(Contended { key: key.clone(), retry_after: line.schedule_retry(Instant::now()) });
+            }
         }
         state.arrivals += 1;
         let position = (priority, state.arrivals);
         for key in &keys {
-            state.lines.entry(key.clone()).or_default().insert(position, Arc::clone(advanced));
+            state.lines.entry(key.clone()).or_default().members.insert(position, Arc::clone(advanced));
         }
         Ok(CoordinatorTicket { queue: self, position, keys })
     }
@@ -118,7 +142,7 @@ impl CoordinatorTicket<'_> {
     /// Returns a key for which [`RUNNING_MAX`] or more transactions are ahead.
     fn blocked_key(&self) -> Option<Bytes> {
         let state = self.queue.0.lock();
-        let last_running = |key: &Bytes| state.lines.get(key)?.keys().nth(RUNNING_MAX - 1).copied();
+        let last_running = |key: &Bytes| state.lines.get(key)?.members.keys().nth(RUNNING_MAX - 1).copied();
         self.keys.iter().find(|key| last_running(key).is_some_and(|last| last < self.position)).cloned()
     }
 }
@@ -127,7 +151,7 @@ impl Drop for CoordinatorTicket<'_> {
     fn drop(&mut self) {
         let mut state = self.queue.0.lock();
         for key in &self.keys {
-            let Some(line) = state.lines.get_mut(key) else { continue };
+            let Some(Line { members: line, .. }) = state.lines.get_mut(key) else { continue };
             line.remove(&self.position);
             // At most one ticket has moved into the running part of the line.
             if let Some((_, advanced)) = line.iter().nth(RUNNING_MAX - 1).filter(|(last, _)| **last > self.position) {
@@ -202,6 +226,14 @@ mod tests {
         let refusal = admit(&queue, "ab", Priority::New).now_or_never().unwrap().err();
         assert_eq!(refusal, Some(Contended { key: "b".into(), retry_after: RETRY_AFTER_FULL_LINE }));
         assert_eq!(queue.0.lock().lines.len(), 1);
+    }
+
+    #[test]
+    fn the_retries_of_a_full_line_are_spread_out_until_the_overload_ends() {
+        let (mut line, now) = (Line::default(), Instant::now());
+        let delays: Vec<Duration> = (0..5000).map(|_| line.schedule_retry(now)).collect();
+        assert_eq!([delays[0], delays[500], delays[4999]].map(|delay| delay.as_millis()), [1000, 1500, 5000]);
+        assert_eq!(line.schedule_retry(now + RETRY_AFTER_MAX), RETRY_AFTER_FULL_LINE);
     }
 
     #[tokio::test(start_paused = true)]
