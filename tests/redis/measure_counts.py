@@ -1,4 +1,4 @@
-"""Prints the instructions, allocations, system calls and log bytes per Redis command, of kv and of Valkey.
+"""Prints the instructions, allocations, system calls and log bytes per Redis command and unary call, of kv and Valkey.
 
 `scripts/bench --counts` runs this program. docs/internals/profiling.md describes the method.
 """
@@ -18,6 +18,7 @@ from nodes import BINARIES, NET, plain_node, until
 from ports import grpc_port, redis_port, spare_port
 from support import callgrind
 from support.redis_cluster import connect, control, create_database, info, logged_bytes, transfer_leaders
+from support.unary import UnaryConnection
 from support.wire import Address, Connection, Word
 
 # The sizes of the Redis benchmark in tests/bench.
@@ -44,6 +45,7 @@ BURSTS = ["*LocalReplicaState>::drain", "rocksdb::DBImpl::BGWork*", "*ReadView>:
 VALKEY_SETTINGS = ["--save", "", "--appendonly", "yes", "--appendfsync", "always", "--auto-aof-rewrite-percentage", "0"]
 
 Command = list[Word]
+Client = Connection | UnaryConnection
 
 
 def key(number: int) -> str:
@@ -80,12 +82,16 @@ class Load:
     clients: int = 256
     pipeline: int = 1
     rounds: int = 24
+    # Whether the commands are sent as unary gRPC calls, which only kv has.
+    is_unary: bool = False
 
 
 # Reads come first, while the setup has left the caches warm.
 LOADS = {
     "get-256": Load(GET, (STRINGS, MGET)),
     "get-pipelined": Load(GET, (STRINGS, MGET), clients=64, pipeline=16, rounds=12),
+    "get-separate": Load(GET, (STRINGS, MGET), rounds=12, is_unary=True),
+    "put-separate": Load(SET, (STRINGS,), rounds=12, is_unary=True),
     "set-256": Load(SET, (STRINGS,)),
     "set-pipelined": Load(SET, (STRINGS,), clients=64, pipeline=16, rounds=12),
     "lpush-256": Load(LIST),
@@ -138,7 +144,7 @@ def valkey(program: str, directory: Path) -> Iterator[Server]:
         yield Server(address, [process.pid], lambda: float(info(connection, "persistence")["aof_current_size"]))
 
 
-def check_reply(connection: Connection) -> None:
+def check_reply(connection: Client) -> None:
     reply = connection.read()
     assert reply.kind in {"+", ":", "$", "*"}, f"a command was answered with {reply}"
 
@@ -152,7 +158,7 @@ def set_up(server: Server, data: Data) -> None:
             check_reply(connection)
 
 
-def run_rounds(load: Load, connections: Sequence[Connection], rounds: int, source: random.Random) -> None:
+def run_rounds(load: Load, connections: Sequence[Client], rounds: int, source: random.Random) -> None:
     data = load.command
     for _ in range(rounds):
         pipelines = [
@@ -166,12 +172,17 @@ def run_rounds(load: Load, connections: Sequence[Connection], rounds: int, sourc
                 check_reply(connection)
 
 
+def open_client(server: Server, load: Load) -> Client:
+    if load.is_unary:
+        return UnaryConnection((server.address[0], grpc_port()), REPLY_SECONDS)
+    return Connection(server.address, REPLY_SECONDS)
+
+
 def measure(server: Server, name: str, directory: Path) -> tuple[str, list[Path]]:
     """Returns the cells of a load's row, and the dumps that they come from."""
     load, source = LOADS[name], random.Random(name)
     with ExitStack() as cleanup:
-        clients = range(load.clients)
-        connections = [cleanup.enter_context(closing(Connection(server.address, REPLY_SECONDS))) for _ in clients]
+        connections = [cleanup.enter_context(closing(open_client(server, load))) for _ in range(load.clients)]
         run_rounds(load, connections, WARM_UP_ROUNDS, source)
         logged_before = server.logged_bytes()
         callgrind.reset(server.pids)
@@ -225,6 +236,8 @@ def main() -> None:
                 set_up(server, data)
             callgrind.start_counting(server.pids)
             for name in names:
+                if system == "peer" and LOADS[name].is_unary:
+                    continue
                 cells, dumps = measure(server, name, Path(scratch))
                 print(f"| {name} | {system} | {cells} |", flush=True)
                 for number, dump in enumerate(dumps if options.profiles else []):
