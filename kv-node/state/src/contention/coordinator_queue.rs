@@ -22,15 +22,19 @@ use tokio::time::{Instant, timeout_at};
 /// its way to the participants.
 const RUNNING_MAX: usize = 3;
 
-/// The longest line for one key. A waiter occupies memory and a call of its client's stream.
+/// The length at which a line refuses new transactions. A waiter occupies memory and a call of its client's stream.
+/// Retries with priority have as much room again, because a new transaction takes their place at once.
 const LINE_LENGTH_MAX: usize = 1024;
 
 /// The share of its time that a transaction may wait. The rest is for the commit. It is above half, because clients then
 /// give their next attempt more time.
 const WAIT_PERCENT_MAX: u32 = 60;
 
-/// The delays before a retry. A transaction that has waited has already backed off.
-const RETRY_AFTER_WAIT: Duration = Duration::from_millis(100);
+/// A transaction that has waited may retry this long after its deadline. If that was its request's deadline, the client
+/// fails at once. It would otherwise make ever shorter attempts, until one timed out with an unknown outcome.
+const RETRY_AFTER_DEADLINE: Duration = Duration::from_millis(100);
+
+/// The least delay before the retry of a transaction that found a line full.
 const RETRY_AFTER_FULL_LINE: Duration = Duration::from_secs(1);
 
 /// The transactions that a full line refuses get retry times this far apart, up to a limit. With one fixed delay, their
@@ -111,7 +115,8 @@ impl CoordinatorQueue {
         let ticket = self.enter(keys, priority, &advanced)?;
         while let Some(key) = ticket.blocked_key() {
             if Instant::now() >= until || timeout_at(until, advanced.notified()).await.is_err() {
-                return Err(Contended { key, retry_after: RETRY_AFTER_WAIT });
+                let retry_after = deadline.saturating_duration_since(Instant::now()) + RETRY_AFTER_DEADLINE;
+                return Err(Contended { key, retry_after });
             }
         }
         Ok(ticket)
@@ -124,8 +129,9 @@ impl CoordinatorQueue {
         advanced: &Arc<Notify>,
     ) -> Result<CoordinatorTicket<'_>, Contended> {
         let mut state = self.0.lock();
+        let length_max = if priority == Priority::New { LINE_LENGTH_MAX } else { 2 * LINE_LENGTH_MAX };
         for key in &keys {
-            if let Some(line) = state.lines.get_mut(key).filter(|line| line.members.len() >= LINE_LENGTH_MAX) {
+            if let Some(line) = state.lines.get_mut(key).filter(|line| line.members.len() >= length_max) {
                 return Err(Contended { key: key.clone(), retry_after: line.schedule_retry(Instant::now()) });
             }
         }
@@ -219,13 +225,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_line_refuses_at_once() {
+    async fn a_transaction_that_has_waited_in_vain_is_not_retried_before_its_deadline() {
+        let queue = CoordinatorQueue::default();
+        let _running = fill(&queue, "a");
+        let deadline = Instant::now() + TIMEOUT;
+        let refusal = admit(&queue, "a", Priority::New).await.err().unwrap();
+        assert!(Instant::now() < deadline && Instant::now() + refusal.retry_after > deadline, "{refusal:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_line_refuses_new_transactions_at_once() {
         let queue = CoordinatorQueue::default();
         let enter = |_| queue.enter([Bytes::from("b")].into(), Priority::New, &Arc::default()).unwrap();
         let _line: Vec<_> = (0..LINE_LENGTH_MAX).map(enter).collect();
         let refusal = admit(&queue, "ab", Priority::New).now_or_never().unwrap().err();
         assert_eq!(refusal, Some(Contended { key: "b".into(), retry_after: RETRY_AFTER_FULL_LINE }));
         assert_eq!(queue.0.lock().lines.len(), 1);
+        assert!(matches!(poll!(admit(&queue, "ab", Priority::Aborted)), Poll::Ready(Ok(_))));
     }
 
     #[test]
