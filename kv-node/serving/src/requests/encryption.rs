@@ -111,7 +111,13 @@ pub fn decrypt(response: &mut Response, cipher: &TenantCipher) -> Result<(), Ser
 }
 
 pub(super) fn decrypt_value(cipher: &TenantCipher, key: &[u8], value: &[u8]) -> Result<Bytes, ServiceError> {
-    cipher
-        .decrypt(key, value)
-        .ok_or_else(|| internal("cannot decrypt a value with its tenant's keys", Outcome::Unknown))
+    const FAILURE: &str = "cannot decrypt a value with its tenant's keys";
+    cipher.decrypt(key, value).ok_or_else(|| {
+        if !cipher.lacks_key_of(value) {
+            return internal(FAILURE, Outcome::Unknown);
+        }
+        // Not logged as a bug: this happens to requests that overlap a rotation, and their retries succeed.
+        let why = format!("{FAILURE}: the node lacks the value's key; retry if the keys were just rotated");
+        ServiceError::Internal { why, outcome: Outcome::Unknown }
+    })
 }

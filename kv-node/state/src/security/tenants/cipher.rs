@@ -70,6 +70,12 @@ impl TenantCipher {
         self.encrypted_by(encrypted)?.decrypt(&self.associated_data(key), encrypted)
     }
 
+    /// Returns whether a value names a key that this cipher lacks, such as that of a later rotation.
+    #[must_use]
+    pub fn lacks_key_of(&self, encrypted: &[u8]) -> bool {
+        key_id(encrypted).is_some() && self.encrypted_by(encrypted).is_none()
+    }
+
     fn encrypted_by(&self, encrypted: &[u8]) -> Option<&EncryptionKey> {
         let id = key_id(encrypted)?;
         self.keys.iter().find(|own| own.id() == id)
@@ -100,6 +106,8 @@ mod tests {
         assert_eq!(cipher(4, &[1]).decrypt(b"a", &encrypted), None);
         assert_eq!(cipher(3, &[2]).decrypt(b"a", &encrypted), None);
         assert_eq!(own.decrypt(b"a", b"sec"), None);
+        assert!(cipher(3, &[2]).lacks_key_of(&encrypted));
+        assert!(!own.lacks_key_of(&encrypted) && !own.lacks_key_of(b"sec"));
     }
 
     #[test]
