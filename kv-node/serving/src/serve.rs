@@ -287,6 +287,9 @@ impl Server {
         if let (Some(check), ServiceError::PermissionDenied { .. }) = (&call.admission.lease_check, &error) {
             self.audit_user_refusal(&check.principal, &call.request, error.clone());
         }
+        if matches!(error, ServiceError::Locked { .. }) {
+            self.record_lock_conflict(&call.admission.origin, &call.request);
+        }
         let is_late = matches!(error, ServiceError::DeadlineExceeded { .. });
         let asked = || {
             let view = self.shared.view.load();

@@ -42,9 +42,10 @@ pub(super) fn evidence(finding: &Finding<'_>) -> String {
             size(group.cost_max),
             subject(group, "key")
         ),
-        Rule::Conflicts => {
-            format!("{requests} conditional writes failed after a comparison with {}", subject(group, "key"))
-        }
+        Rule::Conflicts => format!(
+            "{requests} writes failed after a comparison with {}, or waited too long for its lock",
+            subject(group, "key")
+        ),
         Rule::CrossShardBatch if group.kind() == QueryKind::BulkBatch => format!(
             "{requests} batches of up to {} keys used two-phase commit although they had no conditions; the largest had {}",
             grouped(group.cost_max),
@@ -107,9 +108,10 @@ pub(super) fn remedies(finding: &Finding<'_>) -> &'static [&'static str] {
             &["unless the writes must be atomic, send them as concurrent puts, or as one batch per shard: \
              batch.spread() in Rust, or kvctl batch without --atomic"]
         }
-        (Rule::HotKey, _) if group.writes > group.requests / 2 => {
-            &["divide the key into many, such as total:0 to total:15; write one at random, and read them all"]
-        }
+        (Rule::HotKey, _) if group.writes > group.requests / 2 => &[
+            "divide the key into many, such as total:0 to total:15; write one at random, and read them all",
+            "but keep a balance with a minimum or maximum in one key, because a bound cannot span several",
+        ],
         (Rule::HotKey, true) => &["cache the value in the client; CLIENT TRACKING reports when it changes"],
         (Rule::HotKey, false) => &[
             "read with bounded staleness (--consistency stale:1s), which every replica serves",

@@ -10,7 +10,7 @@ use kv_proto::ids::LEASE_PREFIX;
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{Condition, KeyValue};
+use kv_proto::pb::v1::{BatchWriteRequest, Condition, KeyValue};
 use kv_proto::reserved_keys::{Deleted, Row};
 use rand::seq::IndexedRandom as _;
 
@@ -98,6 +98,15 @@ fn conflict<'r>(request: &'r Request, response: &Response) -> Option<Observation
     failed.filter(compares).map(|condition| Observation::conflict(&condition.key))
 }
 
+/// Describes a batch that failed because other transactions kept its keys locked. The error names no key, so this picks
+/// the first counter, or else the first key written.
+#[must_use]
+pub fn lock_conflict(request: &Request) -> Option<Observation<'_>> {
+    let Request::BatchWrite(BatchWriteRequest { operations, .. }) = request else { return None };
+    let key = operations.iter().find(|operation| operation.as_add().is_some()).or(operations.first())?.key();
+    (!is_internal(key)).then(|| Observation::conflict(key))
+}
+
 /// Returns whether a key has a name that leases, locks, consumer groups or replication use.
 fn is_internal(key: &[u8]) -> bool {
     Row::named(key).class(false).handling().deleted == Deleted::Never
@@ -113,4 +122,23 @@ fn cross_shard<'r>(request: &'r Request, response: &Response) -> Option<Observat
 fn sample(request: &Request) -> Option<Observation<'_>> {
     let key = *audit_keys(request).choose(&mut rand::rng())?;
     matches!(need(request), ReplicaRequirement::Leader).then(|| Observation::sample(key, is_write(request)))
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::v1::write_operation::Operation;
+    use kv_proto::pb::v1::{AddOperation, DeleteOperation, WriteOperation};
+
+    use super::*;
+
+    #[test]
+    fn a_lock_conflict_names_the_counter_and_not_the_receipt() {
+        let receipt = Operation::Delete(DeleteOperation { key: "receipt".into() });
+        let balance = Operation::Add(AddOperation { key: "balance".into(), ..Default::default() });
+        for (operations, key) in [(vec![receipt.clone(), balance], "balance"), (vec![receipt], "receipt")] {
+            let operations = operations.into_iter().map(|one| WriteOperation { operation: Some(one) }).collect();
+            let batch = Request::BatchWrite(BatchWriteRequest { operations, ..Default::default() });
+            assert_eq!(lock_conflict(&batch), Some(Observation::conflict(key.as_bytes())));
+        }
+    }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use kv_node_catalog::access::Principal;
 use kv_node_state::connections::limits::Peer;
-use kv_node_state::observe::activity::observation::LARGE_VALUE_BYTES;
+use kv_node_state::observe::activity::observation::{LARGE_VALUE_BYTES, Observation};
 use kv_node_state::observe::activity::queries::describe_client;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -61,15 +61,28 @@ impl Server {
     pub(super) fn record_query(&self, origin: &QueryOrigin, request: &Request, served: &mut Served, is_sampled: bool) {
         let Ok((response, _)) = served else { return };
         if is_sampled || origin.is_large || observations::is_noteworthy(response) {
-            self.record_observations(origin, request, response, is_sampled);
+            self.record_observations(origin, request, observations::observe(request, response, is_sampled), is_sampled);
             if let (Response::Scan(page), Some(_)) = (response, &origin.user) {
                 page.examined = 0;
             }
         }
     }
 
+    /// Records a request that failed with `LOCKED`.
+    pub(super) fn record_lock_conflict(&self, origin: &QueryOrigin, request: &Request) {
+        if let Some(conflict) = observations::lock_conflict(request) {
+            self.record_observations(origin, request, std::iter::once(conflict), false);
+        }
+    }
+
     #[cold]
-    fn record_observations(&self, origin: &QueryOrigin, request: &Request, response: &Response, is_sampled: bool) {
+    fn record_observations<'r>(
+        &self,
+        origin: &QueryOrigin,
+        request: &Request,
+        observed: impl Iterator<Item = Observation<'r>>,
+        is_sampled: bool,
+    ) {
         let header = requests::header(request);
         if origin.is_node || header.hops != 0 || header.link != 0 || header.maintenance {
             return;
@@ -78,7 +91,6 @@ impl Server {
         let Ok(space) = self.shared.routing(&view).space(header) else { return };
         let is_redis = || view.keyspace_by_id(space.id).is_some_and(holds_redis_rows);
         let user = origin.user.as_ref().map(|principal| principal.user.name.as_str());
-        let observed = observations::observe(request, response, is_sampled);
         let mut queries = self.shared.activity.queries.lock();
         if is_sampled {
             queries.count_sample(space.id);
