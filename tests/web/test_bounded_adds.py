@@ -84,6 +84,10 @@ class BoundedAdds(unittest.TestCase):
         )
         self.kvctl("batch --atomic", "is {b}ann 40\nis {b}bob 60\nexists {b}t1\nabsent {b}t2")
 
+    def test_kvctl_does_not_present_an_overwritten_sum_as_the_value(self) -> None:
+        shown = self.kvctl("batch --atomic", "add twice 1\nadd twice 2\nadd reset 5\nput reset 0\n")
+        self.assertEqual(shown.splitlines()[:3], ["twice was 1 after line 1", "twice is 3", "reset was 5 after line 3"])
+
     def test_kvctl_refuses_a_misplaced_add_or_condition(self) -> None:
         for command in ("batch", "txn"):
             for line in ("add misplaced 1", json.dumps(add("misplaced", 1))):

@@ -38,6 +38,15 @@ enum Write {
     Add(Add),
 }
 
+impl Write {
+    fn key(&self) -> &[u8] {
+        match self {
+            Self::Plain(operation) => operation.row().0,
+            Self::Add(add) => &add.key,
+        }
+    }
+}
+
 impl AtomicBatch {
     /// Parses one line. Returns the line's write if it is a put or a delete.
     fn push(
@@ -97,9 +106,13 @@ impl AtomicBatch {
         })
     }
 
-    /// Returns the key of each add.
-    fn counters(&self) -> impl Iterator<Item = &Bytes> {
-        self.writes.iter().filter_map(|(_, write)| if let Write::Add(add) = write { Some(&add.key) } else { None })
+    /// Returns the key of each add, and its line if a later write changes that key again.
+    fn counters(&self) -> impl Iterator<Item = (&Bytes, Option<u64>)> {
+        self.writes.iter().filter_map(|(line, write)| {
+            let Write::Add(add) = write else { return None };
+            let is_overwritten = self.writes.iter().any(|(other, write)| other > line && write.key() == add.key);
+            Some((&add.key, is_overwritten.then_some(*line)))
+        })
     }
 
     fn out_of_bounds(&self, lines: &Lines, error: &OutOfBounds) -> Failure {
@@ -124,7 +137,10 @@ impl Context {
             fields.insert("values".into(), sums.iter().map(i64::to_string).collect());
         }
         self.output.show(json, |_| {
-            let counters = batch.counters().zip(&sums).map(|(key, sum)| format!("{} is {sum}", self.show_key(key)));
+            let counters = batch.counters().zip(&sums).map(|((key, line), sum)| match line {
+                Some(line) => format!("{} was {sum} after line {line}", self.show_key(key)),
+                None => format!("{} is {sum}", self.show_key(key)),
+            });
             let summary = format!("{} applied together", human::count(batch.writes.len(), "write"));
             counters.chain([summary]).collect::<Vec<_>>().join("\n")
         })?;
