@@ -8,7 +8,7 @@ from functools import partial
 
 from nodes import Node, await_catalog, until
 from support.large_workloads import MIB, expect, number
-from support.redis_cluster import OK, connect, create_database, metric, redis_cluster, transfer_leaders
+from support.redis_cluster import OK, connect, control, create_database, metric, redis_cluster, transfer_leaders
 from support.wire import Connection, Reply
 
 
@@ -190,7 +190,8 @@ class ConflictingReads(unittest.TestCase):
                         metric(slow, f'kv_requests_served_total{{call="{call}_snapshot"}}')
                         for call in ("take", "release")
                     )
-                    self.assertTrue(0 < taken <= released, (taken, released))
+                    self.assertGreaterEqual(released, taken)
+                    self.assertNotIn("Redis read", control(nodes, "-o", "json", "disk"))
 
                 until(pins_are_released)
 

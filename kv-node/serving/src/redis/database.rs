@@ -176,7 +176,7 @@ impl Drop for PinnedSnapshot {
         let release =
             Request::ReleaseSnapshot(pb::ReleaseSnapshotRequest { header, pin_id: self.pin_id, ..Default::default() });
         let server = server.clone();
-        // If the release fails, the pin expires.
+        // The pin expires if the release fails, or overtakes a prepare that timed out.
         tasks.spawn(async move { drop(server.call(&Caller::Node, release, grpc_timeout(None)).boxed().await) });
     }
 }
