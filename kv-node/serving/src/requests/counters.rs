@@ -180,7 +180,8 @@ pub fn refusal(
     let add = adds(request).find(|add| add.position == position);
     let add = add.ok_or_else(|| internal("a shard refused an add that the batch lacks", Outcome::NotApplied))?;
     let Some(current) = current else {
-        let cause = "its value is not a decimal 64-bit integer; overwrite or delete the key first";
+        let cause = "its value is not a decimal 64-bit integer without a plus sign, spaces or leading zeros; \
+                     overwrite or delete the key first";
         return Err(cannot(request, add.user_key, cause));
     };
     if current.checked_add(add.delta).is_none() {
