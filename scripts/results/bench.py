@@ -28,12 +28,12 @@ def load(saved: Iterable[Mapping[str, Any]]) -> Runs:
     return {name: with_derived_rows(run) for name, run in parse(saved).items()}
 
 
-def blocks(runs: Runs, results_page: str = "") -> dict[str, dict[str, str | None]]:
+def blocks(runs: Runs) -> dict[str, dict[str, str | None]]:
     """Returns the generated blocks of each page by name. A block is None if its results are missing."""
     shared = {run.benchmark for run in main_runs(runs)}
     sections = {name: section(runs[name], name not in shared) if name in runs else None for name in SECTIONS}
     return {
-        "../README.md": {"headline": headline(runs, results_page)},
+        "../README.md": {"headline": headline(runs)},
         "internals/benchmarking.md": {"goals": goal_table(runs)},
         "results/benchmarks.md": {
             "build": build(runs),
@@ -48,7 +48,7 @@ def blocks(runs: Runs, results_page: str = "") -> dict[str, dict[str, str | None
 def files(runs: Runs, read: Callable[[str], str]) -> dict[str, str]:
     """Returns the new content of every page and chart, by its path relative to the docs directory."""
     contents = {}
-    for path, texts in blocks(runs, read("results/benchmarks.md")).items():
+    for path, texts in blocks(runs).items():
         contents[path] = read(path)
         for name, text in texts.items():
             try:

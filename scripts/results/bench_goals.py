@@ -60,6 +60,9 @@ def _native_api() -> Iterator[Goal]:
     yield Goal("puts, 256 clients: throughput / RocksDB's with 64 threads", puts, at_least=1 / 3, baseline=rocksdb)
     for load, title in [("get-256", "linearizable gets"), ("mixed-256", "mixed load")]:
         yield versus(f"{title}, 256 clients: throughput / etcd's", replace(puts, load=load), "etcd", at_least=6)
+    for operation, share in [("put", 0.27), ("get", 0.42)]:
+        source = Source("separate-clients", f"{operation}-separate", "CPU")
+        yield versus(f"{operation}s, 256 separate clients: CPU / etcd's", source, "etcd", at_most=share)
     yield Goal("batches of 100 puts, 1 client: keys", Source("etcd", "batch-1", "keys"), at_least=150_000)
     for title, benchmark, load, shards, bound in [
         ("put", "shards", "put-256", 8, 1.5),
@@ -73,6 +76,8 @@ def _native_api() -> Iterator[Goal]:
     yield versus("transaction over two shards, 1 client: median / a put's", source, "put of one key", at_most=2.2)
     source = Source("transactions", "64", REQUESTS, "payment between two of ten accounts")
     yield Goal("payments among ten accounts, 64 clients", source, at_least=1000)
+    source = Source("contention", "overload", "share of the peak", "the same two keys in two shards")
+    yield Goal("contended commits at ten times the capacity / their peak", source, at_least=0.8)
     source = Source("payments", "64", REQUESTS, "add")
     yield versus("payments with `add` on one shard / batches of two blind puts", source, "blind puts", at_least=0.7)
     yield versus("payments with `add` on one shard / PostgreSQL's with 64 connections", source, "postgres", at_least=5)
@@ -106,6 +111,13 @@ def _background_work() -> Iterator[Goal]:
     yield Goal("overload: completed puts in 5 s / their earlier peak", share, at_least=0.8)
     title = "overload: time after the drop until no put fails and p99 is within twice the first phase's"
     yield Goal(title, replace(offered, measure="recovery"), at_most=5)
+
+
+def _large_data() -> Iterator[Goal]:
+    for measure, at_least, at_most in [("rate", 1.5, None), ("CPU per replica", None, 0.6)]:
+        restore = Source("large-data", "small values: restore", measure)
+        title = f"a restore of small values: {measure} / their load's"
+        yield Goal(title, restore, at_least, at_most, baseline=replace(restore, load="small values: load"))
 
 
 def _footprint() -> Iterator[Goal]:
@@ -168,7 +180,7 @@ def _etcd_api() -> Iterator[Goal]:
         yield Goal(f"`{benchmark}`: failed requests", Source(benchmark, WHOLE_RUN, FAILED), at_most=0)
 
 
-GOALS = [*_native_api(), *_background_work(), *_footprint(), *_redis(), *_etcd_api()]
+GOALS = [*_native_api(), *_background_work(), *_large_data(), *_footprint(), *_redis(), *_etcd_api()]
 
 
 def judge(goal: Goal, runs: Runs) -> Verdict:

@@ -91,6 +91,7 @@ BESIDE_BASELINE = [Table(baseline=BASELINE)]
 
 SECTIONS = {
     "etcd": Section([Table(["keys"], ["p50", "p99", "CPU", "client CPU"], baseline="etcd", titles=LOADS)]),
+    "separate-clients": Section([Table(["keys"], ["p50", "p99", "CPU"], baseline="etcd", titles=LOADS)]),
     "shards": Section([clusters("3 nodes, 1 shard")]),
     "light": Section([clusters("3 nodes, 1 shard", "CPU", "p99")], ["The load is {rate} gets per second."]),
     "nodes": Section([clusters("3 nodes, 18 shards")]),
@@ -111,6 +112,18 @@ SECTIONS = {
                 ["p50", "p99", "attempts per commit"],
                 systems=(),
                 baseline="put of one key",
+                load_header="clients",
+                system_header="load",
+                titles={REQUESTS: "commits"},
+            )
+        ]
+    ),
+    "contention": Section(
+        [
+            Table(
+                [REQUESTS],
+                ["p50", "p99", "offered", "share of the peak", "unknown outcomes"],
+                systems=(),
                 load_header="clients",
                 system_header="load",
                 titles={REQUESTS: "commits"},

@@ -1,6 +1,5 @@
 """The texts that span several benchmarks: the README's headline, and the build that most results share."""
 
-import re
 from collections import Counter
 from dataclasses import replace
 from statistics import mean, median
@@ -16,6 +15,7 @@ RESULTS = "docs/results/benchmarks.md"
 HEADLINE = [
     ("Durable puts", Source("etcd", "put-256", REQUESTS), "etcd", ""),
     ("Linearizable gets", Source("etcd", "get-256", REQUESTS), "etcd", ""),
+    ("Durable puts, separate clients", Source("separate-clients", "put-separate", REQUESTS), "etcd", ""),
     ("Median latency of a put, 1 client", Source("etcd", "put-1", "p50"), "etcd", ""),
     ("Pause after `kill -9` of the leader, 1 client", Source("failover", "killed", "pause of writes"), "etcd", ""),
     ("Kubernetes updates, etcd API, {clients} clients", Source("etcd-requests", "update", "throughput"), BASELINE, ""),
@@ -67,7 +67,7 @@ def build(runs: Runs) -> str | None:
     return paragraph(text)
 
 
-def headline(runs: Runs, results_page: str = "") -> str | None:
+def headline(runs: Runs) -> str | None:
     """The README's table, its conditions, and the largest verified size."""
     lines, quoted = [], []
     for title, source, system, system_title in HEADLINE:
@@ -96,28 +96,11 @@ def headline(runs: Runs, results_page: str = "") -> str | None:
         conditions += " **Some operations failed.**"
     pipelining = (
         "**The large lead over etcd comes from pipelining:** the 256 clients share one client object, which packs "
-        "their requests into shared messages."
+        "their requests into shared messages. Separate clients have a connection each."
     )
     parts = [table(["", "kv", "baseline", "its figure", "ratio"], lines, right={1, 3, 4}), paragraph(conditions)]
-    notes = [pipelining, _separate_clients(runs, results_page), _largest_size(runs)]
+    notes = [pipelining, _largest_size(runs)]
     return "\n\n".join([*parts, paragraph(" ".join(filter(None, notes)))])
-
-
-def _separate_clients(runs: Runs, results_page: str) -> str:
-    """Quotes the comparison with etcd. Results without separate clients leave that to the page's own table."""
-    sources = [Source("etcd", load, "CPU") for load in ("put-separate", "get-separate")]
-    measured = [ratio(replace(source, system="etcd").rounds(runs), source.rounds(runs)) for source in sources]
-    ratios, anchor = list(filter(None, measured)), "compared-with-etcd"
-    if not ratios:
-        ours, etcd = (
-            re.search(rf"^\| {title}[^|]*\| ([\d.]+) \| ([\d.]+) \|$", results_page, re.MULTILINE)
-            for title in ("have a connection each", "the same on etcd")
-        )
-        if not ours or not etcd:
-            return ""
-        ratios, anchor = [float(etcd[column]) / float(ours[column]) for column in (1, 2)], "separate-clients"
-    times = " to ".join(unique(significant(value, 2) for value in sorted(ratios)))
-    return f"[Separate clients]({RESULTS}#{anchor}) get {times} times etcd's requests per CPU second."
 
 
 def _largest_size(runs: Runs) -> str:

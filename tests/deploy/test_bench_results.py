@@ -184,24 +184,8 @@ class Tables(unittest.TestCase):
         self.assertIn("| Durable puts | 30,000/s | etcd | 5,000/s | 6.0 |", text)
         self.assertIn("| Puts on 256 shards | 45,000/s | 1 shard | 60,000/s | 0.75 |", text)
 
-    def test_the_lead_of_separate_clients_follows_its_table(self) -> None:
-        page = "| have a connection each | 100 | 50 |\n| the same on etcd 3.7 | 150 | 200 |\n"
-        runs = {**saved(), "etcd": without(without(saved()["etcd"], "put-separate"), "get-separate")}
-        self.assertIn("get 1.5 to 4.0 times", " ".join((headline(runs, page) or "").split()))
-        self.assertIn("[Separate clients]", headline(saved(), (DOCS / "results/benchmarks.md").read_text()) or "")
-
-    def test_measured_separate_clients_get_a_row_and_replace_that_table(self) -> None:
-        rows = [
-            row(system, figure, load=load, measure=measure)
-            for load, ours in [("put-separate", 100), ("get-separate", 200)]
-            for system, figure in [("kv", ours), ("etcd", 400)]
-            for measure in ["keys", "CPU"]
-        ]
-        run = without(without(saved()["etcd"], "put-separate"), "get-separate")
-        run = replace(run, rows=[*run.rows, *rows])
-        self.assertIn("| put, 256 separate clients |", section(run, False))
-        text = " ".join((headline({**saved(), "etcd": run}) or "").split())
-        self.assertIn("#compared-with-etcd) get 2.0 to 4.0 times", text)
+    def test_the_headline_has_a_row_for_separate_clients(self) -> None:
+        self.assertRegex(headline(saved()) or "", r"\| Durable puts, separate clients \| [\d,]+/s \| etcd")
 
     def test_a_comparison_renders_without_its_other_systems(self) -> None:
         runs = saved()

@@ -17,8 +17,8 @@ use crate::measurements::etcd_api::setup::Setup;
 use crate::measurements::redis::servers::{Peers, Program};
 use crate::measurements::watched::Extent;
 use crate::measurements::{
-    backups, capacity, compression, connections, etcd_api, expiring, failover, footprint, limits, memory_node,
-    overload, payments, redis, scaling, security, splitting, transactions, versus, watched,
+    backups, capacity, compression, connections, contention, etcd_api, expiring, failover, footprint, limits,
+    memory_node, overload, payments, redis, scaling, security, splitting, transactions, versus, watched,
 };
 use crate::results::Run;
 use crate::rounds::Rounds;
@@ -28,12 +28,14 @@ use crate::smoke::Size;
 /// For a benchmark that repeats a fixed amount of work.
 const UNTIMED: Option<(u64, f64)> = Some((3, 0.0));
 /// These benchmarks have too many loads for rounds that span the default `flush_interval`, so they shorten it.
-const SHORT_FLUSH_INTERVAL: [&str; 10] = [
+const SHORT_FLUSH_INTERVAL: [&str; 12] = [
     "shards",
     "security",
     "redis",
     "transactions",
     "payments",
+    "contention",
+    "separate-clients",
     "nodes",
     "backups",
     "watches",
@@ -75,12 +77,12 @@ const fn row(
 /// In the order in which they run and are repeated: the README's figures come first. Rounds of 31 s span a node's
 /// default `flush_interval`. The writes of `on-disk` and `dev` fill a memtable within a shorter round.
 #[rustfmt::skip]
-pub(crate) const BENCHMARKS: [Benchmark; 31] = [
+pub(crate) const BENCHMARKS: [Benchmark; 33] = [
     row("etcd", Standard, 1150, Some((3, 31.0)), "puts, gets, a mix and batches on kv and on etcd"),
     row("shards", Standard, 380, Some((3, 10.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
     row("security", Standard, 390, Some((3, 10.0)), "insecure, secure and encrypted clusters"),
     row("redis", Standard, 950, Some((3, 8.0)), "the Redis port, gRPC, Valkey and Kvrocks, all with synced writes"),
-    row("transactions", Standard, 420, Some((3, 8.0)), "cross-shard and contended transactions, and snapshots"),
+    row("transactions", Standard, 320, Some((3, 8.0)), "cross-shard transactions, and snapshots"),
     row("nodes", Standard, 285, Some((3, 10.0)), "puts, gets and a mix on 3, 6 and 9 nodes"),
     row("light", Standard, 55, Some((3, 4.0)), "1,000 gets per second on one shard and on 300 shards"),
     row("limits", Standard, 25, Some((3, 1.0)), "machine limits: fsync, RocksDB and gRPC on their own"),
@@ -95,6 +97,8 @@ pub(crate) const BENCHMARKS: [Benchmark; 31] = [
     row("on-disk", Standard, 280, Some((3, 10.0)), "ten times more data than memory, and replacing a node"),
     row("failover", Standalone, 270, None, "the pause of writes when a leader is killed or frozen, beside etcd"),
     row("payments", Standalone, 120, Some((3, 5.0)), "bounded add on one shard, beside blind puts and PostgreSQL"),
+    row("contention", Standalone, 130, Some((3, 8.0)), "transactions on two keys, at their peak and at ten times it"),
+    row("separate-clients", Standalone, 150, Some((3, 10.0)), "unary calls from 256 connections, beside etcd"),
     row("capacity", Standalone, 630, UNTIMED, "the predictions of kvctl capacity, compared with real loads"),
     row("overload", Standalone, 180, None, "1, 2 and 10 times the capacity for puts, and the recovery"),
     row("large-data", Standalone, 2700, UNTIMED, "loading, reading, backing up, repairing and deleting a GiB of data"),
@@ -152,6 +156,11 @@ impl Benchmark {
                 let spreads = arguments.etcd_connections.map_or(vec![Spread::Members, Spread::Leader], |one| vec![one]);
                 versus::compare(lines, &shapes(arguments)?, rounds, etcd.as_ref(), &spreads).await?
             }
+            "separate-clients" => {
+                let etcd = start_etcd(arguments).await?;
+                let shapes: Vec<_> = SHAPES.into_iter().filter(|shape| shape.separate).collect();
+                versus::compare(lines, &shapes, rounds, etcd.as_ref(), &[Spread::Leader]).await?
+            }
             "shards" => scaling::SHARDS.measure(lines, rounds).await?,
             "security" => security::measure(lines, rounds).await?,
             "redis" => {
@@ -168,6 +177,7 @@ impl Benchmark {
                 failover::measure(lines, rounds, start_etcd(arguments).await?).await?
             }
             "payments" => rounds.repeat(async || payments::measure(lines, rounds).await).await?,
+            "contention" => rounds.repeat(async || contention::measure(lines, rounds).await).await?,
             "transactions" => rounds.repeat(async || transactions::measure(lines, rounds).await).await?,
             "nodes" => scaling::NODES.measure(lines, rounds).await?,
             "light" => scaling::LIGHT.measure(lines, rounds).await?,

@@ -200,7 +200,7 @@ impl Arguments {
     /// Describes the options that affect the published figures of a benchmark.
     pub(crate) fn options_of(&self, benchmark: &str) -> String {
         let own = match benchmark {
-            "etcd" | "watches" | "failover" => self.etcd.clone(),
+            "etcd" | "separate-clients" | "watches" | "failover" => self.etcd.clone(),
             "redis" => format!("{} {}", self.redis, self.kvrocks),
             "on-disk" => self.budget_mib.to_string(),
             large::NAME => self.gib.to_string(),

@@ -13,6 +13,7 @@ pub(crate) mod scaling;
 pub(crate) mod versus;
 pub(crate) mod limits;
 pub(crate) mod connections;
+pub(crate) mod contention;
 pub(crate) mod payments;
 pub(crate) mod transactions;
 pub(crate) mod expiring;

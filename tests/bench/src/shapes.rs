@@ -120,7 +120,7 @@ pub(crate) const SHAPES: [Shape; 18] = [
 impl Shape {
     /// Whether it belongs to the standard set. The others run only if `--only` names them.
     pub(crate) fn is_published(&self) -> bool {
-        self.quick || self.separate || matches!(self.name, "get-1" | "stale-256" | "put-1-awake")
+        self.quick || matches!(self.name, "get-1" | "stale-256" | "put-1-awake")
     }
 
     /// Whether it writes nothing.
