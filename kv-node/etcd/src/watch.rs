@@ -1,8 +1,9 @@
 //! The Watch service.
 //!
 //! While a keyspace has watches on a node, one `feed` reads all its events and queues them for the matching streams.
-//! A watch that starts in the past, or whose stream's queue is full, is *behind*: its `stream` reads its events from the
-//! shard, until it is near enough to join the feed.
+//! A watch that starts in the past, or whose stream's `queue` is full, is *behind*. It waits in the `backlog`, whose
+//! watches share their reads of the journal, until it is near enough to join the feed. Its `stream` reads for it only
+//! where a shared read fails or does not fit in memory.
 //!
 //! Invariants:
 //! - a watch gets every matching event from its start on, once and in order, until it is canceled;
@@ -12,6 +13,8 @@
 mod stream;
 mod state;
 mod feed;
+mod backlog;
+mod queue;
 
 mod large_revision;
 mod events;

@@ -47,6 +47,9 @@ pub(super) struct State {
     /// The results of the next calls.
     pub(super) script: VecDeque<Result<Reply, ServiceError>>,
     pub(super) calls: usize,
+    /// The reads of events that started at an existing revision, and the number of events that they returned.
+    pub(super) journal_reads: usize,
+    pub(super) events_read: usize,
     pub(super) watches: i64,
     pub(super) slow_watches: usize,
     pub(super) history: Vec<(EventPosition, Event)>,
@@ -100,6 +103,9 @@ impl State {
         let mut events: Vec<_> = due.by_ref().take(REPLY_ITEMS_MAX).map(|(_, event)| event.clone()).collect();
         events
             .retain(|event| Selection::new(&request.key, &request.range_end).contains(&event.kv.as_ref().unwrap().key));
+        if !request.prev_kv {
+            events.iter_mut().for_each(|event| event.prev_kv = None);
+        }
         let end = EventPosition { revision: start.revision.max(current + 1), offset: 0, commit: 0 };
         Events { events, next: Some(due.next().map_or(end, |(at, _)| *at)) }
     }
@@ -119,7 +125,11 @@ impl State {
             Some(Kind::Events(events)) if events.start.unwrap().revision < oldest(events.is_continuation) => {
                 reply.set_refusal(Refusal::Compacted);
             }
-            Some(Kind::Events(events)) => reply.events = Some(self.events(events, revision)),
+            Some(Kind::Events(request)) => {
+                let page = reply.events.insert(self.events(request, revision));
+                self.journal_reads += usize::from(request.start.unwrap().revision <= revision);
+                self.events_read += page.events.len();
+            }
             Some(Kind::Renew(_)) => reply.set_refusal(Refusal::LeaseNotFound),
             Some(Kind::Status(_)) => {}
             other => panic!("the script has no reply to {other:?}"),

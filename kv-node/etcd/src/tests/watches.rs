@@ -18,14 +18,14 @@ use crate::node::Leadership;
 use crate::{Body, Error, Method};
 
 /// A stream that is silent for this long has nothing more to send.
-const SILENCE: Duration = Duration::from_millis(500);
+pub(super) const SILENCE: Duration = Duration::from_millis(500);
 
-struct Client {
+pub(super) struct Client {
     requests: mpsc::Sender<Result<Bytes, Error>>,
     responses: Body,
 }
 
-fn from(start_revision: i64) -> WatchCreateRequest {
+pub(super) fn from(start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest { key: "a".into(), range_end: "z".into(), start_revision, ..Default::default() }
 }
 
@@ -47,12 +47,12 @@ fn describe(response: &WatchResponse) -> String {
 }
 
 impl Client {
-    async fn open(fixture: &Fixture) -> Self {
+    pub(super) async fn open(fixture: &Fixture) -> Self {
         let (requests, body) = mpsc::channel(100);
         Self { requests, responses: fixture.open(Method::Watch, body.boxed()).await.unwrap() }
     }
 
-    async fn watch(fixture: &Fixture, request: WatchCreateRequest) -> Self {
+    pub(super) async fn watch(fixture: &Fixture, request: WatchCreateRequest) -> Self {
         let mut client = Self::open(fixture).await;
         client.create(request);
         assert!(client.next().await.unwrap().unwrap().created);
@@ -63,19 +63,19 @@ impl Client {
         self.requests.try_send(Ok(frame(&WatchRequest { request_union: Some(request) }))).unwrap();
     }
 
-    fn create(&mut self, request: WatchCreateRequest) {
+    pub(super) fn create(&mut self, request: WatchCreateRequest) {
         self.send(RequestUnion::CreateRequest(request));
     }
 
-    fn cancel(&mut self, watch_id: i64) {
+    pub(super) fn cancel(&mut self, watch_id: i64) {
         self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
     }
 
-    fn request_progress(&mut self) {
+    pub(super) fn request_progress(&mut self) {
         self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
     }
 
-    async fn next(&mut self) -> Option<Result<WatchResponse, Error>> {
+    pub(super) async fn next(&mut self) -> Option<Result<WatchResponse, Error>> {
         let mut first = match timeout(SILENCE, self.responses.next()).await.ok()?? {
             Ok(piece) => piece,
             Err(error) => return Some(Err(error)),
@@ -89,7 +89,7 @@ impl Client {
     }
 
     /// Describes all responses until the stream is silent or fails.
-    async fn read(&mut self) -> String {
+    pub(super) async fn read(&mut self) -> String {
         let mut lines = Vec::new();
         while let Some(response) = self.next().await {
             lines.push(response.map_or_else(|error| format!("{error:?}"), |response| describe(&response)));
@@ -98,7 +98,7 @@ impl Client {
     }
 
     /// Requests progress, and checks that it follows exactly one event for each revision from 2 on.
-    async fn read_until_progress(&mut self) -> i64 {
+    pub(super) async fn read_until_progress(&mut self) -> i64 {
         self.request_progress();
         let mut last = 1;
         loop {
@@ -126,7 +126,7 @@ async fn each_watch_gets_its_own_keys_and_the_feed_ends_with_the_last() {
     assert_eq!(client.read().await, "0: ab2 a2, 1: a2");
     fixture.state().write(&[("a", "")]);
     assert_eq!(client.read().await, "0: a3, 1: a3', 2: a3");
-    assert_eq!((fixture.node.tasks.len(), fixture.state().watches), (1, 3));
+    assert_eq!((fixture.node.tasks.len(), fixture.state().watches), (2, 3));
     drop(client);
     sleep(SILENCE).await;
     assert_eq!((fixture.node.tasks.len(), fixture.state().watches), (0, 0));

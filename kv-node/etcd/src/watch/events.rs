@@ -173,7 +173,7 @@ pub(super) struct WatchSpec {
     pub(super) progress_notify: bool,
     omits_puts: bool,
     omits_deletions: bool,
-    prev_kv: bool,
+    pub(super) prev_kv: bool,
     pub(super) fragment: bool,
     /// The current and the compacted revision when the watch was created.
     pub(super) created: i64,

@@ -1,4 +1,5 @@
-//! The feed: one task that reads all events of a keyspace, and queues them for the streams whose watches match.
+//! The feed: one task that reads all events of a keyspace, and queues them for the streams whose watches match. A
+//! second task makes the reads of the backlog, and fills the same queues.
 //!
 //! Invariants:
 //! - the feed never waits for a stream. It detaches a watch whose events do not fit, and says where it must resume;
@@ -15,15 +16,14 @@ use kv_proto::pb::etcd::shard::EventsRequest;
 use kv_proto::watch_index::Index;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::backlog::{Backlog, SharedPage, SharedRead};
 use super::events::{Batch, EncodedEvent, Read, WatchSpec, memory, read};
+use super::queue::{Attachment, AttachmentId, Content, Delivery, Queue, share_charge};
 use crate::error::Error;
 use crate::shard::{BACKOFF_MAX, RetryLimits, Shard};
-
-/// A queue of this size takes no further events.
-const QUEUE_BYTES_MAX: usize = 2 << 20;
 
 /// The memory for the latest events. Without them, a watch could never join a busy feed, which advances during each of
 /// the watch's reads.
@@ -31,26 +31,6 @@ const RECENT_BYTES_MAX: usize = 4 << 20;
 
 /// The latest events are dropped after one to two such periods, so that quiet stores hold little memory.
 const RECENT_PERIOD: Duration = Duration::from_secs(5);
-
-/// The memory that a watch needs for each event that it shares with others.
-const REFERENCE_BYTES: usize = 2 * size_of::<Bytes>();
-
-/// Identifies a watch from when it joins the feed until it leaves.
-pub(super) type AttachmentId = u64;
-
-/// An item of a stream's queue.
-pub(super) struct Delivery {
-    pub(super) watch_id: i64,
-    pub(super) attachment: AttachmentId,
-    pub(super) content: Content,
-}
-
-pub(super) enum Content {
-    /// Very many events come with the charge for their batch, which their watches share.
-    Events(Vec<Arc<EncodedEvent>>, Option<Arc<Charge>>),
-    /// The watch has left the feed, and must read from this revision on.
-    Detached(i64),
-}
 
 /// The contents of a stream's queue.
 pub(super) struct Deliveries {
@@ -61,20 +41,6 @@ pub(super) struct Deliveries {
     pub(super) term: u64,
     /// The error that ends the stream after these items.
     pub(super) failure: Option<Error>,
-}
-
-struct Queue {
-    items: Vec<Delivery>,
-    charge: Charge,
-    wake: Arc<Notify>,
-    requires_leader: bool,
-    has_lost_leader: bool,
-}
-
-struct Attachment {
-    spec: Arc<WatchSpec>,
-    stream: u64,
-    start: i64,
 }
 
 #[derive(Default)]
@@ -88,11 +54,12 @@ struct FeedState {
     recent_bytes: usize,
     index: Index,
     attachments: BTreeMap<AttachmentId, Attachment>,
+    backlog: Backlog,
     queues: BTreeMap<u64, Queue>,
     /// The streams to wake at the next batch, even if it has no events for them.
     waiting: BTreeSet<u64>,
     last_id: u64,
-    /// Why the task has ended.
+    /// Why a task has ended.
     failure: Option<Error>,
 }
 
@@ -102,14 +69,12 @@ impl FeedState {
         self.last_id
     }
 
-    fn distribute(&mut self, batch: Batch, mut charge: Charge) {
-        let bytes = memory(&batch.events);
-        let batch_charge = (bytes > QUEUE_BYTES_MAX && charge.try_resize(bytes)).then(move || Arc::new(charge));
+    fn distribute(&mut self, batch: Batch, charge: Charge) {
+        let batch_charge = share_charge(&batch.events, charge);
         let mut matches: BTreeMap<AttachmentId, Vec<Arc<EncodedEvent>>> = BTreeMap::new();
         for event in &batch.events {
             self.index.find(&event.key, |id| {
-                let wants = |watch: &Attachment| event.revision >= watch.start && watch.spec.passes_filters(event);
-                if self.attachments.get(&id).is_some_and(wants) {
+                if self.attachments.get(&id).is_some_and(|watch| watch.wants(event)) {
                     matches.entry(id).or_default().push(Arc::clone(event));
                 }
             });
@@ -117,18 +82,7 @@ impl FeedState {
         for (id, events) in matches {
             let Some(watch) = self.attachments.get(&id) else { continue };
             let Some(queue) = self.queues.get_mut(&watch.stream) else { continue };
-            let bytes = memory(&events);
-            let shared = if bytes > QUEUE_BYTES_MAX { batch_charge.clone() } else { None };
-            let own_bytes = if shared.is_some() { QUEUE_BYTES_MAX + events.len() * REFERENCE_BYTES } else { bytes };
-            let queued = queue.charge.bytes();
-            if queued < QUEUE_BYTES_MAX && queue.charge.try_resize(queued + own_bytes) {
-                queue.items.push(Delivery {
-                    watch_id: watch.spec.id,
-                    attachment: id,
-                    content: Content::Events(events, shared),
-                });
-                queue.wake.notify_one();
-            } else {
+            if !queue.try_push_events(id, watch, events, batch_charge.as_ref()) {
                 self.detach(id);
             }
         }
@@ -175,12 +129,10 @@ impl FeedState {
     fn detach(&mut self, id: AttachmentId) {
         let Some(watch) = self.remove(id) else { return };
         let Some(queue) = self.queues.get_mut(&watch.stream) else { return };
-        let content = Content::Detached(watch.start.max(self.next));
-        queue.items.push(Delivery { watch_id: watch.spec.id, attachment: id, content });
-        queue.wake.notify_one();
+        queue.push(id, &watch, Content::Detached(watch.start.max(self.next)));
     }
 
-    /// Continues after a gap. Each watch reads its own part of the gap, or finds that it is compacted.
+    /// Continues after a gap. The watches read the gap in the backlog, or find that it is compacted.
     fn skip_to(&mut self, next: i64) {
         while let Some(id) = self.attachments.keys().next().copied() {
             self.detach(id);
@@ -199,14 +151,14 @@ impl FeedState {
     }
 }
 
-/// The feed's task. However it ends, its streams end too.
+/// A task of the feed. However it ends, its streams end too.
 struct FeedTask {
     state: Arc<Mutex<FeedState>>,
     shard: Shard,
 }
 
 impl FeedTask {
-    async fn run(self) {
+    async fn follow(self) {
         let all_keys = Bytes::from_static(&[0]);
         let request = EventsRequest {
             key: all_keys.clone(),
@@ -237,6 +189,44 @@ impl FeedTask {
         };
         self.state.lock().failure = Some(failure);
     }
+
+    async fn serve_backlog(self) {
+        let wake = Arc::clone(&self.state.lock().backlog.wake);
+        loop {
+            let now = Instant::now();
+            let (planned, admission) = {
+                let FeedState { backlog, queues, .. } = &mut *self.state.lock();
+                (backlog.plan(queues, now), backlog.next_admission(now))
+            };
+            match (planned, admission) {
+                // Boxed, because the backlog is usually empty.
+                (Some(planned), _) => Box::pin(self.read_for_backlog(planned)).await,
+                (None, Some(admission)) => timeout_at(admission, wake.notified()).await.unwrap_or(()),
+                (None, None) => wake.notified().await,
+            }
+        }
+    }
+
+    async fn read_for_backlog(&self, planned: SharedRead) {
+        let mut charge = self.shard.charge(Class::Responses);
+        let next_readable = match read(&self.shard, planned.request.clone(), planned.start, &mut charge).await {
+            Ok(Read::Events(batch)) => {
+                let page = SharedPage::new(planned, batch, charge);
+                let split_key = page.split_key();
+                let FeedState { backlog, queues, recent_start, .. } = &mut *self.state.lock();
+                backlog.distribute(&page, queues, *recent_start);
+                if let Some(key) = split_key {
+                    backlog.split_at(key);
+                }
+                return;
+            }
+            Ok(Read::Compacted { oldest, .. }) => oldest.max(planned.start + 1),
+            Ok(Read::Large) => planned.start + 1,
+            Err(_) => i64::MAX,
+        };
+        let FeedState { backlog, queues, .. } = &mut *self.state.lock();
+        backlog.reject(&planned, next_readable, queues);
+    }
 }
 
 impl Drop for FeedTask {
@@ -247,7 +237,7 @@ impl Drop for FeedTask {
     }
 }
 
-/// A feed, whose task stops when the last subscription drops it.
+/// A feed, whose tasks stop when the last subscription drops it.
 struct Feed {
     state: Arc<Mutex<FeedState>>,
     keyspace_id: u32,
@@ -258,9 +248,10 @@ impl Feed {
     fn start(shard: &Shard, next: i64) -> Arc<Self> {
         let state = Arc::new(Mutex::new(FeedState { next, recent_start: next, ..FeedState::default() }));
         let limits = RetryLimits { deadline: None, requires_leader: true };
-        let task = FeedTask { state: Arc::clone(&state), shard: Shard { limits, client: 0, ..shard.clone() } };
+        let task = || FeedTask { state: Arc::clone(&state), shard: Shard { limits, client: 0, ..shard.clone() } };
         let stop = CancellationToken::new();
-        shard.node.spawn(stop.clone().run_until_cancelled_owned(task.run()).map(drop).boxed());
+        shard.node.spawn(stop.clone().run_until_cancelled_owned(task().follow()).map(drop).boxed());
+        shard.node.spawn(stop.clone().run_until_cancelled_owned(task().serve_backlog()).map(drop).boxed());
         Arc::new(Self { state, keyspace_id: shard.identity.keyspace_id, _stop: stop.drop_guard() })
     }
 }
@@ -323,9 +314,23 @@ impl Subscription {
         Some((id, events))
     }
 
-    /// Removes a watch. Its queued items remain.
+    /// Adds a watch that needs the revisions from `start` on to the backlog. Returns `None` if the feed has those.
+    pub(super) fn enter_backlog(&self, spec: &Arc<WatchSpec>, start: i64, is_new: bool) -> Option<AttachmentId> {
+        let mut state = self.feed.state.lock();
+        if start >= state.recent_start {
+            return None;
+        }
+        let id = state.new_id();
+        let watch = Attachment { spec: Arc::clone(spec), stream: self.stream, start };
+        state.backlog.add(id, watch, is_new, Instant::now());
+        Some(id)
+    }
+
+    /// Removes a watch from the feed or the backlog. Its queued items remain.
     pub(super) fn leave(&self, id: AttachmentId) {
-        self.feed.state.lock().remove(id);
+        let mut state = self.feed.state.lock();
+        state.remove(id);
+        state.backlog.remove(id);
     }
 
     /// Empties the queue. If the feed has not reached the revision `awaited`, it wakes the stream when it advances.
@@ -335,6 +340,9 @@ impl Subscription {
             state.waiting.insert(self.stream);
         }
         let queue = state.queues.get_mut(&self.stream)?;
+        if queue.is_full() {
+            state.backlog.wake.notify_one();
+        }
         Some(Deliveries {
             items: std::mem::take(&mut queue.items),
             charge: queue.charge.take(),

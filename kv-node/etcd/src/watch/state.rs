@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kv_proto::limits::KEY_BYTES_MAX;
 
 use super::events::WatchSpec;
-use super::feed::AttachmentId;
+use super::queue::AttachmentId;
 use crate::error::Error;
 
 /// The memory that is charged for a watch beside its keys.
@@ -15,8 +15,11 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The watch reads its own events from the shard.
+    /// The watch waits for its stream to move it to the feed or the backlog.
     Behind,
+    /// The watch waits for its stream to read its next events, because the backlog could not.
+    Rejected,
+    InBacklog(AttachmentId),
     Attached(AttachmentId),
     /// The watch has ended. As in etcd, it keeps its id until the client cancels it.
     Compacted,
@@ -30,6 +33,10 @@ pub(super) struct Watch {
 }
 
 impl Watch {
+    pub(super) fn is_behind(&self) -> bool {
+        matches!(self.phase, Phase::Behind | Phase::Rejected | Phase::InBacklog(_))
+    }
+
     pub(super) fn may_report(&self, revision: i64) -> bool {
         matches!(self.phase, Phase::Attached(_)) && self.spec.start_revision <= revision
     }

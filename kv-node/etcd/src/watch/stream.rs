@@ -1,5 +1,5 @@
-//! One watch stream: creates and cancels its watches, reads for those that are behind, and decides on progress
-//! notifications.
+//! One watch stream: creates and cancels its watches, moves them between the feed and the backlog, and decides on
+//! progress notifications.
 //!
 //! The stream works in rounds, and begins a round only when the transport has taken all responses of the previous one.
 
@@ -20,8 +20,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
 use super::events::{EncodedEvent, Read, Response, WatchSpec, memory, read};
-use super::feed::{Content, Subscription};
+use super::feed::Subscription;
 use super::large_revision::LargeRevision;
+use super::queue::Content;
 use super::state::{Phase, Watch, refusal, watch_memory};
 use super::{REFUSAL_DELAY, WatchService, pause_if_closed};
 use crate::error::Error;
@@ -58,7 +59,7 @@ pub(super) struct WatchStream {
     watches: BTreeMap<i64, Box<Watch>>,
     watches_charge: Charge,
     next_id: i64,
-    /// The id and the next revision of each watch that is behind. The watches take turns.
+    /// The id and the next revision of each watch that is neither in the feed nor in the backlog. They take turns.
     behind: VecDeque<(i64, i64)>,
     /// The header from the latest read of the leader's revision.
     header: ResponseHeader,
@@ -219,7 +220,7 @@ impl WatchStream {
         self.send(id, status.revision, WatchResponse { created: true, ..WatchResponse::default() });
         if start < status.compacted {
             self.end_compacted(id, status.compacted);
-        } else if start <= status.revision || !self.join(id, start) {
+        } else if !self.enter_backlog(id, start, true) && (start <= status.revision || !self.join(id, start)) {
             self.behind.push_back((id, start));
         }
         Ok(None)
@@ -236,8 +237,10 @@ impl WatchStream {
     fn remove(&mut self, id: i64) -> bool {
         let Some(watch) = self.watches.remove(&id) else { return false };
         match watch.phase {
-            Phase::Behind => self.behind.retain(|(other, _)| *other != id),
-            Phase::Attached(attachment) => self.subscription.iter().for_each(|feed| feed.leave(attachment)),
+            Phase::Behind | Phase::Rejected => self.behind.retain(|(other, _)| *other != id),
+            Phase::InBacklog(attachment) | Phase::Attached(attachment) => {
+                self.subscription.iter().for_each(|feed| feed.leave(attachment));
+            }
             Phase::Compacted => {}
         }
         self.watches_charge.set(self.watches_charge.bytes() - watch_memory(&watch.spec));
@@ -267,12 +270,22 @@ impl WatchStream {
         true
     }
 
-    /// Advances a watch that is behind by one step.
+    /// Moves a watch to the backlog. Returns false if it is near enough to join the feed.
+    fn enter_backlog(&mut self, id: i64, start: i64, is_new: bool) -> bool {
+        let Some((watch, feed)) = self.watches.get_mut(&id).zip(self.subscription.as_ref()) else { return false };
+        let Some(attachment) = feed.enter_backlog(&watch.spec, start, is_new) else { return false };
+        watch.phase = Phase::InBacklog(attachment);
+        true
+    }
+
+    /// Moves a watch to the feed or the backlog, or else reads its next events.
     async fn catch_up(&mut self, id: i64, start: i64) -> Result<(), Error> {
-        if self.join(id, start) {
+        let Some(watch) = self.watches.get_mut(&id) else { return Ok(()) };
+        let spec = Arc::clone(&watch.spec);
+        let is_rejected = std::mem::replace(&mut watch.phase, Phase::Behind) == Phase::Rejected;
+        if self.join(id, start) || (!is_rejected && self.enter_backlog(id, start, false)) {
             return Ok(());
         }
-        let Some(spec) = self.watches.get(&id).map(|watch| Arc::clone(&watch.spec)) else { return Ok(()) };
         let mut charge = self.shard.charge(Class::Responses);
         // The stream's queue holds memory too, and is not sent meanwhile.
         charge.allow_overdraft();
@@ -319,7 +332,7 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Sends the events that the feed has queued. Returns the revision that the attached watches have reached.
+    /// Sends the queued events. Returns the revision that the attached watches have reached.
     fn take_deliveries(&mut self) -> Result<Option<i64>, Error> {
         let awaited = self.awaited.map_or(0, |(_, newest)| newest.max(self.reported));
         let Some(taken) = self.subscription.as_ref().and_then(|feed| feed.take(awaited)) else { return Ok(None) };
@@ -328,16 +341,23 @@ impl WatchStream {
         for item in taken.items {
             // The client may have canceled the watch, and given its id to another.
             let watch = self.watches.get_mut(&item.watch_id);
-            let Some(watch) = watch.filter(|watch| watch.phase == Phase::Attached(item.attachment)) else { continue };
+            let phases = [Phase::Attached(item.attachment), Phase::InBacklog(item.attachment)];
+            let Some(watch) = watch.filter(|watch| phases.contains(&watch.phase)) else { continue };
             match item.content {
                 Content::Events(events, batch_charge) => {
                     self.batch_charges.extend(batch_charge);
                     self.send_events(item.watch_id, events);
                 }
                 Content::Detached(start) => {
+                    if !watch.is_behind() {
+                        self.shard.node.count_slow_watch();
+                    }
                     watch.phase = Phase::Behind;
                     self.behind.push_back((item.watch_id, start));
-                    self.shard.node.count_slow_watch();
+                }
+                Content::Rejected(start) => {
+                    watch.phase = Phase::Rejected;
+                    self.behind.push_back((item.watch_id, start));
                 }
             }
         }
@@ -359,7 +379,7 @@ impl WatchStream {
     /// compacted.
     fn answer_progress_requests(&mut self, revision: i64) {
         let Some((oldest, newest)) = self.awaited else { return };
-        if revision < oldest.max(self.reported) || !self.behind.is_empty() {
+        if revision < oldest.max(self.reported) || self.watches.values().any(|watch| watch.is_behind()) {
             return;
         }
         // If only the newest request counted, frequent requests could keep a lagging feed from ever answering.
