@@ -1,9 +1,9 @@
 //! The backlog: the watches of all streams that are behind the feed, and the reads of the journal that they share.
 //! No I/O.
 //!
-//! Most reads start at the oldest revision that any watch needs, so watches that start at different revisions merge into
-//! one pass. A read has one key range, which spans its watches. If that brings many events that none of them wants, a
-//! *split key* separates the watches from then on: the shard skips a key far faster than it reads its value.
+//! Most reads start at the oldest revision that any watch needs, so watches that start at different revisions merge
+//! into one pass. A read has one key range, which spans its watches. If that brings many events that none of them
+//! wants, a *split key* separates the watches from then on: the shard skips a key far faster than it reads its value.
 //!
 //! Invariants:
 //! - no read is made for a watch whose queue is full, and no watch waits for such a watch;
