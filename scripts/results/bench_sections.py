@@ -284,7 +284,11 @@ SECTIONS = {
     "etcd-requests": Section(BESIDE_BASELINE, ["{clients} clients use {objects} objects of 2 KiB."]),
     "etcd-list": Section(
         BESIDE_BASELINE,
-        ["{objects} objects of 4 KiB are listed in pages of 500, without and with {rate} puts per second to them."],
+        [
+            "{objects} objects of 4 KiB are listed in pages of 500, without and with {rate} puts per second to them.",
+            "Single pages are measured among {lists} open lists. As many concurrent lists each read {list_percent} % "
+            "of the objects.",
+        ],
     ),
     "etcd-events": Section(
         BESIDE_BASELINE,
@@ -294,6 +298,14 @@ SECTIONS = {
             "{shared_rate} puts per second.",
         ],
     ),
+    "etcd-bursts": Section(
+        BESIDE_BASELINE,
+        [
+            "{watches} watches of one key each resume after {missed} changes of other keys.",
+            "Each deletion is one request, beside {rate} watched puts per second to other keys.",
+            "The last deletion has one round.",
+        ],
+    ),
     "etcd-large": Section(
         BESIDE_BASELINE,
         [
@@ -301,6 +313,7 @@ SECTIONS = {
             "{budget_mib} MiB each.",
             "Of each value, {random_percent} % is random and the rest is zeros.",
             "The rounds have {rate} puts per second.",
+            "{lists} concurrent lists each read {list_percent} % of the objects.",
         ],
     ),
     "etcd-hour": Section(

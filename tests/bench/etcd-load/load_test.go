@@ -68,6 +68,22 @@ func TestAPageNeedsItsKeysCountAndRevision(t *testing.T) {
 	}
 }
 
+func TestConcurrentListsTogetherReadAllObjects(t *testing.T) {
+	for _, percent := range []int{4, 100} {
+		lists, covered := &load{keys: 1201, lists: 32, listPercent: percent}, 0
+		for index := range lists.lists {
+			first, end := lists.part(index)
+			if first > covered {
+				t.Errorf("%d %%: no list reads object %d", percent, covered)
+			}
+			covered = end
+		}
+		if covered != lists.keys {
+			t.Errorf("%d %%: the last list ends at object %d", percent, covered)
+		}
+	}
+}
+
 func TestFailedRequestsCountInLatenciesButNotInTheRate(t *testing.T) {
 	var samples []sample
 	for ms := 100; ms > 0; ms-- {

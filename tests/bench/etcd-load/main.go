@@ -22,6 +22,8 @@ import (
 
 const (
 	requestTimeout = time.Minute
+	// For work that grows with the store.
+	longTimeout = 15 * time.Minute
 	// The generator shares the CPUs with the servers, so it spends memory to collect garbage rarely.
 	gcPercent        = 1600
 	memoryLimitBytes = 512 << 20
@@ -29,30 +31,38 @@ const (
 
 const usage = `usage: etcd-load -endpoints HOST:PORT,... [OPTION...] WORKLOAD
 
-  fill     write -keys objects, -batch per transaction
-  put      put random keys among -keys
-  update   fill, then update as Kubernetes does, while -watches prefix watches with prev_kv each get every event
-  get      fill, then read random keys linearizably
-  list     list the -keys objects of an earlier fill in pages, for -duration and at least once, beside -rate puts per second
-  verify   check the -keys objects of an earlier fill, in key ranges of -page objects
-  count    put one object, then count the -keys objects of an earlier fill, as the first page of a list does
-  events   measure from put to event, with -watches prefix watches spread evenly over -keys prefixes
-  hold     keep -watches idle watches open for -duration
-  compact  compact to the current revision
+  fill         write -keys objects, -batch per transaction
+  put          put random keys among -keys
+  update       fill, then update as Kubernetes does, while -watches prefix watches with prev_kv each get every event
+  get          fill, then read random keys linearizably
+  list         list the -keys objects of an earlier fill in pages, for -duration and at least once, beside -rate puts per second
+  first-pages  read the first page of -lists such lists, each at a new revision, beside -rate puts per second
+  later-pages  open -lists such lists, then measure their next pages in turn
+  verify       check the -keys objects of an earlier fill, in key ranges of -page objects
+  count        put one object, then count the -keys objects of an earlier fill, as the first page of a list does
+  delete       fill, then delete all objects in one request, beside -rate watched puts per second to other keys
+  events       measure from put to event, with -watches prefix watches spread evenly over -keys prefixes
+  resume       fill, then resume -watches watches of other keys at the revision before the fill
+  hold         keep -watches idle watches open for -duration
+  compact      compact to the current revision
 
 `
 
 var workloads = map[string]func(*load) result{
-	"fill":    (*load).fill,
-	"put":     (*load).put,
-	"update":  (*load).update,
-	"get":     (*load).get,
-	"list":    (*load).list,
-	"verify":  (*load).verify,
-	"count":   (*load).count,
-	"events":  (*load).events,
-	"hold":    (*load).hold,
-	"compact": (*load).compact,
+	"fill":        (*load).fill,
+	"put":         (*load).put,
+	"update":      (*load).update,
+	"get":         (*load).get,
+	"list":        (*load).list,
+	"first-pages": (*load).firstPages,
+	"later-pages": (*load).laterPages,
+	"verify":      (*load).verify,
+	"count":       (*load).count,
+	"delete":      (*load).deleteAll,
+	"events":      (*load).events,
+	"resume":      (*load).resume,
+	"hold":        (*load).hold,
+	"compact":     (*load).compact,
 }
 
 // A load is the options of a run, and one connection to each endpoint.
@@ -61,9 +71,11 @@ type load struct {
 	clients, keys, valueBytes, watches, rate, page, batch int
 	duration, warmUp, interval, compactEvery              time.Duration
 	connections                                           []*clientv3.Client
-	randomPercent                                         int
+	randomPercent, lists, listPercent                     int
 	background                                            bool
 	compactions                                           atomic.Int64
+	// If set, the measured time lasts while this function runs.
+	during func()
 }
 
 // connection spreads clients and watches evenly over the endpoints.
@@ -73,12 +85,14 @@ func (l *load) connection(index int) *clientv3.Client {
 
 func (l *load) validate() error {
 	switch {
-	case min(l.clients, l.keys, l.page, l.batch) < 1:
-		return errors.New("-clients, -keys, -page and -batch must be positive")
+	case min(l.clients, l.keys, l.page, l.batch, l.lists) < 1:
+		return errors.New("-clients, -keys, -page, -batch and -lists must be positive")
 	case min(l.watches, l.rate) < 0:
 		return errors.New("-watches and -rate must not be negative")
 	case l.randomPercent < 0 || l.randomPercent > 100:
 		return errors.New("-random-percent must be from 0 to 100")
+	case l.listPercent < 1 || l.listPercent > 100:
+		return errors.New("-list-percent must be from 1 to 100")
 	case l.valueBytes < valueHeaderBytes:
 		return fmt.Errorf("-value-bytes must be at least %d", valueHeaderBytes)
 	}
@@ -98,6 +112,8 @@ func main() {
 	flag.IntVar(&l.watches, "watches", 3, "watches")
 	flag.IntVar(&l.rate, "rate", 0, "requests per second; 0 sends each as soon as a client is free")
 	flag.IntVar(&l.page, "page", 500, "objects per page of a list")
+	flag.IntVar(&l.lists, "lists", 1, "concurrent lists")
+	flag.IntVar(&l.listPercent, "list-percent", 100, "the share of the objects that each list reads; the lists start at different objects")
 	flag.IntVar(&l.batch, "batch", 64, "objects per transaction of a fill")
 	flag.DurationVar(&l.duration, "duration", 5*time.Second, "the measured time")
 	flag.DurationVar(&l.warmUp, "warm-up", time.Second, "the load before the measured time")

@@ -2,18 +2,18 @@ package main
 
 import (
 	"context"
-	"fmt"
 	"io"
+	"log"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
+	"unsafe"
 )
-
-// The unit of CPU times in /proc.
-const ticksPerSecond = 100
 
 type result struct {
 	Operations       int     `json:"operations"`
@@ -29,7 +29,10 @@ type result struct {
 	Events int64 `json:"events"`
 	// The time from a write to its event.
 	EventP99    float64 `json:"event_p99_ms"`
+	EventMax    float64 `json:"event_max_ms"`
 	Compactions int64   `json:"compactions"`
+	// Absent if the deletion failed.
+	DeletionSeconds float64 `json:"deletion_seconds,omitempty"`
 }
 
 type sample struct {
@@ -79,28 +82,31 @@ func (r *recorder) snapshot() []sample {
 	return r.samples
 }
 
-// cpuSeconds adds the user and system time of the processes, which are separated by commas.
+// cpuSeconds adds the CPU time of the processes, which are separated by commas. The id 0 names this process.
+//
+// It reads Linux's CPU-time clocks, because /proc counts in steps of 10 ms, which is more than a page may take.
 func cpuSeconds(pids string) float64 {
-	ticks := 0
-	for _, pid := range strings.Fields(strings.ReplaceAll(pids, ",", " ")) {
-		content, err := os.ReadFile("/proc/" + pid + "/stat")
+	var total time.Duration
+	for _, text := range strings.Fields(strings.ReplaceAll(pids, ",", " ")) {
+		pid, err := strconv.Atoi(text)
 		must(err)
-		stat := string(content)
-		afterName := strings.Fields(stat[strings.LastIndexByte(stat, ')')+1:])
-		var user, system int
-		_, err = fmt.Sscan(afterName[11]+" "+afterName[12], &user, &system)
-		must(err)
-		ticks += user + system
+		// The result of clock_getcpuclockid(3).
+		clock := ^pid<<3 | 2
+		var used syscall.Timespec
+		if _, _, errno := syscall.Syscall(syscall.SYS_CLOCK_GETTIME, uintptr(clock), uintptr(unsafe.Pointer(&used)), 0); errno != 0 {
+			log.Fatalf("cannot read the CPU time of process %d: %v", pid, errno)
+		}
+		total += time.Duration(used.Nano())
 	}
-	return float64(ticks) / ticksPerSecond
+	return total.Seconds()
 }
 
 // measure summarizes the samples that are recorded while work runs, with the CPU time of that period.
 func (l *load) measure(latencies *recorder, work func()) result {
-	client, server := cpuSeconds("self"), cpuSeconds(l.pids)
+	client, server := cpuSeconds("0"), cpuSeconds(l.pids)
 	start, earlier := time.Now(), len(latencies.snapshot())
 	work()
-	clientAfter, serverAfter := cpuSeconds("self"), cpuSeconds(l.pids)
+	clientAfter, serverAfter := cpuSeconds("0"), cpuSeconds(l.pids)
 	measured := summarize(latencies.snapshot()[earlier:], time.Since(start))
 	measured.ClientCPUSeconds, measured.ServerCPUSeconds = clientAfter-client, serverAfter-server
 	return measured
@@ -156,6 +162,10 @@ func (l *load) drive(send operation) result {
 
 // wait lets the measured time pass, and reports its intervals.
 func (l *load) wait(latencies *recorder) {
+	if l.during != nil {
+		l.during()
+		return
+	}
 	if l.background {
 		report(result{})
 		_, err := io.Copy(io.Discard, os.Stdin)

@@ -9,14 +9,12 @@ import (
 	"sync"
 	"time"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 const (
 	fillClients    = 6
 	fillRetryDelay = 200 * time.Millisecond
-	countTimeout   = 15 * time.Minute
 )
 
 // Each key has one writer, so a conflict can only follow a request with an unknown outcome.
@@ -142,26 +140,6 @@ func (l *load) hold() result {
 	return l.measure(&none, func() { l.wait(&none) })
 }
 
-// list counts each complete list as one operation.
-func (l *load) list() result {
-	var lists, puts recorder
-	stop := func() {}
-	if l.rate > 0 {
-		stop = l.startClients(&puts, l.putRandom)
-		time.Sleep(l.warmUp)
-	}
-	measured := l.measure(&lists, func() {
-		for end := time.Now().Add(l.duration); len(lists.snapshot()) == 0 || time.Now().Before(end); {
-			start := time.Now()
-			l.readPages(func(object *mvccpb.KeyValue) { must(checkObject(object)) })
-			lists.record(start, nil)
-		}
-	})
-	stop()
-	measured.Errors = summarize(puts.snapshot(), l.duration).Errors
-	return measured
-}
-
 // verify reads adjacent ranges that cover the prefix, so that no request counts more than one page.
 func (l *load) verify() result {
 	var ranges recorder
@@ -187,10 +165,10 @@ func (l *load) verify() result {
 	})
 }
 
-// count first creates a revision, so that the server cannot reuse an earlier count.
+// count reports a failure as a result.
 func (l *load) count() result {
-	must(withTimeout(func(ctx context.Context) error { return l.putRandom(ctx, 0, time.Now()) }))
-	ctx, cancel := context.WithTimeout(context.Background(), countTimeout)
+	l.newRevision()
+	ctx, cancel := context.WithTimeout(context.Background(), longTimeout)
 	defer cancel()
 	var counts recorder
 	return l.measure(&counts, func() {
@@ -203,30 +181,6 @@ func (l *load) count() result {
 		}
 		must(l.checkPage(page, 0, l.keys, page.Header.Revision))
 	})
-}
-
-// metadata returns all objects without their values.
-func (l *load) metadata() (objects []*mvccpb.KeyValue) {
-	l.readPages(func(object *mvccpb.KeyValue) { objects = append(objects, object) }, clientv3.WithKeysOnly())
-	return objects
-}
-
-// readPages lists as Kubernetes does: each page starts after the previous key, at the revision of the first page. The
-// pages go to the endpoints in turn, like the requests of a client that has several endpoints.
-func (l *load) readPages(visit func(*mvccpb.KeyValue), options ...clientv3.OpOption) {
-	options = append(options, clientv3.WithRange(clientv3.GetPrefixRangeEnd(l.prefix)), clientv3.WithLimit(int64(l.page)))
-	from, revision := l.prefix, int64(0)
-	for first := 0; first < l.keys; first += l.page {
-		page := read(l.connection(first/l.page), from, append(options, clientv3.WithRev(revision))...)
-		if first == 0 {
-			revision = page.Header.Revision
-		}
-		must(l.checkPage(page, first, l.keys, revision))
-		for _, object := range page.Kvs {
-			visit(object)
-		}
-		from = string(page.Kvs[len(page.Kvs)-1].Key) + "\x00"
-	}
 }
 
 // checkPage checks the first page of the range that should hold the objects from first up to end.

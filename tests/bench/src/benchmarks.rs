@@ -77,7 +77,7 @@ const fn row(
 /// In the order in which they run and are repeated: the README's figures come first. Rounds of 31 s span a node's
 /// default `flush_interval`. The writes of `on-disk` and `dev` fill a memtable within a shorter round.
 #[rustfmt::skip]
-pub(crate) const BENCHMARKS: [Benchmark; 33] = [
+pub(crate) const BENCHMARKS: [Benchmark; 34] = [
     row("etcd", Standard, 1150, Some((3, 31.0)), "puts, gets, a mix and batches on kv and on etcd"),
     row("shards", Standard, 380, Some((3, 10.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
     row("security", Standard, 390, Some((3, 10.0)), "insecure, secure and encrypted clusters"),
@@ -106,9 +106,10 @@ pub(crate) const BENCHMARKS: [Benchmark; 33] = [
     row("compression", Standalone, 480, UNTIMED, "compression on the wire: bytes and CPU time in each mode"),
     row("large", Standalone, 1600, None, "10 GiB: splits, backup, node replacement and restarts under load"),
     row("etcd-requests", Standalone, 260, Some((3, 31.0)), "etcd API: Kubernetes' updates, and gets, beside etcd"),
-    row("etcd-list", Standalone, 180, UNTIMED, "etcd API: 150,000 objects listed in pages, beside etcd"),
+    row("etcd-list", Standalone, 480, UNTIMED, "etcd API: 200,000 objects listed in pages, beside etcd"),
     row("etcd-events", Standalone, 160, Some((3, 10.0)), "etcd API: from put to event with 1,000 watches, beside etcd"),
-    row("etcd-large", Standalone, 1400, Some((3, 31.0)), "etcd API: a store of 12 GiB with a memory budget of 1 GiB"),
+    row("etcd-bursts", Standalone, 400, UNTIMED, "etcd API: large deletions, and 1,000 resuming watches, beside etcd"),
+    row("etcd-large", Standalone, 1800, Some((3, 31.0)), "etcd API: a store of 12 GiB with a memory budget of 1 GiB"),
     row("etcd-stores", Standalone, 280, Some((3, 10.0)), "etcd API: 100 stores, ten of them busy"),
     row("etcd-hour", Standalone, 3630, None, "etcd API: an hour of updates with compaction, beside etcd"),
 ];

@@ -7,6 +7,7 @@
 //! Not here: kv's native API beside etcd (versus), the workloads and their checks (`tests/bench/etcd-load`).
 
 mod speed;
+mod bursts;
 mod size;
 mod churn;
 pub(crate) mod setup;
@@ -20,7 +21,7 @@ use crate::results::Results;
 
 pub(crate) const HOUR: &str = "etcd-hour";
 /// The benchmarks whose baseline is etcd or another build.
-pub(crate) const COMPARISONS: [&str; 4] = ["etcd-requests", "etcd-list", "etcd-events", HOUR];
+pub(crate) const COMPARISONS: [&str; 5] = ["etcd-requests", "etcd-list", "etcd-events", "etcd-bursts", HOUR];
 
 /// Returns whether this module has the benchmark.
 pub(crate) fn includes(name: &str) -> bool {
@@ -32,6 +33,7 @@ pub(crate) async fn measure(name: &str, setup: &Setup<'_>) -> Result<Results> {
         "etcd-requests" => speed::requests(setup).await,
         "etcd-list" => speed::list(setup).await,
         "etcd-events" => speed::events(setup).await,
+        "etcd-bursts" => bursts::measure(setup).await,
         "etcd-large" => size::large_store(setup).await,
         "etcd-stores" => size::many_stores(setup).await,
         HOUR => churn::measure(setup).await,

@@ -23,7 +23,10 @@ pub(super) struct LoadResult {
     pub(super) client_cpu_seconds: f64,
     pub(super) server_cpu_seconds: f64,
     pub(super) event_p99_ms: f64,
+    pub(super) event_max_ms: f64,
     pub(super) compactions: f64,
+    /// `None` if the deletion failed.
+    pub(super) deletion_seconds: Option<f64>,
 }
 
 impl LoadResult {

@@ -17,6 +17,15 @@ impl Series {
             rounds.iter().for_each(|round| add(&mut results.of(load, system), round));
         }
     }
+
+    /// Records rounds whose operations are the pages of lists.
+    pub(super) fn record_pages(&self, results: &mut Results, load: &str) {
+        self.record(results, load, |rows, round| {
+            if round.operations > 0.0 {
+                rows.add("p50", "ms", round.p50_ms).add("server CPU", "ms", round.server_us() / 1e3);
+            }
+        });
+    }
 }
 
 /// Records each system's total of failed requests, which a median would hide.

@@ -34,12 +34,24 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 96, value_parser = value_parser!(u32).range(1..=10_000))]
     pub(super) request_clients: u32,
     /// etcd-list: objects of 4 KiB
-    #[arg(long, default_value_t = 150_000, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 200_000, value_parser = value_parser!(u32).range(1..))]
     pub(super) list_objects: u32,
-    /// etcd-events: open watches
+    /// etcd-list and etcd-large: concurrent lists
+    #[arg(long, default_value_t = 32, value_parser = value_parser!(u32).range(1..=1000))]
+    pub(super) lists: u32,
+    /// etcd-list and etcd-large: the share of the objects that each concurrent list reads
+    #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=100))]
+    pub(super) list_percent: u32,
+    /// etcd-bursts: objects of the largest deletion
+    #[arg(long, default_value_t = 1_000_000, value_parser = value_parser!(u32).range(1..))]
+    pub(super) deleted_objects: u32,
+    /// etcd-bursts: the size of each of those objects
+    #[arg(long, default_value_t = 256, value_parser = value_parser!(u32).range(12..=16_384))]
+    pub(super) deleted_value_bytes: u32,
+    /// etcd-events and etcd-bursts: open watches
     #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..))]
     pub(super) event_watches: u32,
-    /// etcd-list, etcd-events, etcd-large and etcd-hour: writes per second
+    /// etcd-list, etcd-events, etcd-bursts, etcd-large and etcd-hour: writes per second
     #[arg(long, default_value_t = 200, value_parser = value_parser!(u32).range(1..))]
     pub(super) write_rate: u32,
     /// etcd-large: the size of all values in MiB
@@ -68,6 +80,8 @@ impl Options {
         let smoke = Self {
             request_clients: 6,
             list_objects: 1200,
+            lists: 3,
+            deleted_objects: 500,
             event_watches: 20,
             store_mib: 8,
             stores: 4,

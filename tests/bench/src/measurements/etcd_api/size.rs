@@ -26,7 +26,7 @@ fn budgeted_settings(setup: &Setup<'_>) -> Settings {
 }
 
 pub(super) async fn large_store(setup: &Setup<'_>) -> Result<Results> {
-    let Options { store_mib, random_percent, store_budget_mib, write_rate, .. } = setup.options;
+    let Options { store_mib, random_percent, store_budget_mib, lists, list_percent, write_rate, .. } = setup.options;
     check_disk_space((u64::from(store_mib) << 20) * u64::from(random_percent) / 100 * DISK_PERCENT / 100)?;
     let objects = store_mib * OBJECTS_PER_MIB;
     let shape = format!("-keys {objects} -value-bytes 4096 -random-percent {random_percent}");
@@ -50,6 +50,9 @@ pub(super) async fn large_store(setup: &Setup<'_>) -> Result<Results> {
     while (counts.subject.len() as u64) < setup.rounds.count && counts.subject.iter().all(|count| count.errors == 0.0) {
         counts.subject.push(check("count").await);
     }
+    let many = format!("-lists {lists} -list-percent {list_percent} -rate {write_rate} -duration 0 -warm-up 200ms");
+    let first = Series { subject: vec![check(&format!("{many} first-pages")).await], baseline: Vec::new() };
+    let listed = Series { subject: vec![check(&format!("{many} list")).await], baseline: Vec::new() };
     let seconds = |series: &Series| -> Vec<f64> {
         series.subject.iter().filter(|result| result.errors == 0.0).map(|result| result.seconds).collect()
     };
@@ -60,6 +63,8 @@ pub(super) async fn large_store(setup: &Setup<'_>) -> Result<Results> {
         .set_parameter("objects", objects)
         .set_parameter("budget_mib", store_budget_mib)
         .set_parameter("random_percent", random_percent)
+        .set_parameter("lists", lists)
+        .set_parameter("list_percent", list_percent)
         .set_parameter("rate", write_rate);
     results.of("fill", KV).add("time", "s", fill.seconds).add("retries", "", fill.errors);
     results.of(WHOLE_RUN, KV).add_all("peak memory", "MiB", peak_mib).add(
@@ -72,7 +77,9 @@ pub(super) async fn large_store(setup: &Setup<'_>) -> Result<Results> {
     });
     results.of("verifying all objects by key ranges", KV).add_all("time", "s", seconds(&verified));
     results.of("counting all objects", KV).add_all("time", "s", seconds(&counts));
-    record_failed(&mut results, &[puts, verified, counts]);
+    first.record_pages(&mut results, "first page during puts");
+    results.of("concurrent lists during puts", KV).add_all("time", "s", seconds(&listed));
+    record_failed(&mut results, &[puts, verified, counts, first, listed]);
     pair.stop().await?;
     Ok(results)
 }

@@ -37,7 +37,7 @@ pub(super) async fn requests(setup: &Setup<'_>) -> Result<Results> {
 }
 
 pub(super) async fn list(setup: &Setup<'_>) -> Result<Results> {
-    let Options { list_objects, write_rate, .. } = setup.options;
+    let Options { list_objects, lists, list_percent, write_rate, .. } = setup.options;
     let pair = setup.start_pair(DEFAULT_RETENTION).await?;
     let shape = format!("-keys {list_objects} -value-bytes 4096 -page 500 -duration 0 -warm-up 200ms");
     for system in pair.systems() {
@@ -52,15 +52,26 @@ pub(super) async fn list(setup: &Setup<'_>) -> Result<Results> {
         setup.add_round(&pair, &format!("{shape} list"), &mut idle).await?;
         setup.add_round(&pair, &format!("{shape} -rate {write_rate} list"), &mut busy).await?;
     }
+    let many = format!("{shape} -lists {lists} -list-percent {list_percent}");
+    let concurrent = setup.series(&pair, &format!("{many} -rate {write_rate} list")).await?;
+    let first = setup.series(&pair, &format!("{many} first-pages")).await?;
+    let first_busy = setup.series(&pair, &format!("{many} -rate {write_rate} first-pages")).await?;
+    let later = setup.series(&pair, &format!("{many} later-pages")).await?;
     let mut results = pair.results();
     pair.stop().await?;
     results.set_parameter("objects", list_objects).set_parameter("rate", write_rate);
-    for (load, series) in [("list of an idle store", &idle), ("list during puts", &busy)] {
+    results.set_parameter("lists", lists).set_parameter("list_percent", list_percent);
+    for (load, series) in
+        [("list of an idle store", &idle), ("list during puts", &busy), ("concurrent lists during puts", &concurrent)]
+    {
         series.record(&mut results, load, |rows, round| {
             rows.add("time", "s", round.seconds).add("server CPU", "s", round.server_cpu_seconds);
         });
     }
-    record_failed(&mut results, &[idle, busy]);
+    first.record_pages(&mut results, "first page");
+    first_busy.record_pages(&mut results, "first page during puts");
+    later.record_pages(&mut results, "later page");
+    record_failed(&mut results, &[idle, busy, concurrent, first, first_busy, later]);
     Ok(results)
 }
 
