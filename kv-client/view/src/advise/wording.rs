@@ -42,10 +42,12 @@ pub(super) fn evidence(finding: &Finding<'_>) -> String {
             size(group.cost_max),
             subject(group, "key")
         ),
-        Rule::Conflicts => format!(
-            "{requests} writes failed after a comparison with {}, or waited too long for its lock",
-            subject(group, "key")
-        ),
+        Rule::Conflicts => {
+            format!(
+                "{requests} writes failed a comparison, or waited too long for a lock, on {}",
+                subject(group, "key")
+            )
+        }
         Rule::CrossShardBatch if group.kind() == QueryKind::BulkBatch => format!(
             "{requests} batches of up to {} keys used two-phase commit although they had no conditions; the largest had {}",
             grouped(group.cost_max),
