@@ -172,7 +172,7 @@ pub(super) struct PinnedSnapshot {
 impl Drop for PinnedSnapshot {
     fn drop(&mut self) {
         let Database { server, tasks, .. } = &self.database;
-        let header = Some(RequestHeader { keyspace: self.database.name.clone(), ..RequestHeader::default() });
+        let header = Some(RequestHeader { reserve: 0, ..self.database.header(Instant::now() + ATTEMPT_TIMEOUT) });
         let release =
             Request::ReleaseSnapshot(pb::ReleaseSnapshotRequest { header, pin_id: self.pin_id, ..Default::default() });
         let server = server.clone();
