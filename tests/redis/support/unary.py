@@ -20,6 +20,7 @@ class UnaryConnection:
     """One connection to KvService."""
 
     def __init__(self, address: Address, seconds: float) -> None:
+        """`seconds` is the timeout of each call."""
         self.channel = grpc.insecure_channel(f"{address[0]}:{address[1]}", OPTIONS)
         self.seconds = seconds
         self.calls: deque[grpc.Future[bytes]] = deque()
