@@ -148,6 +148,9 @@ pub const FAST_FAILOVER: u32 = 24;
 /// A batch may add to numbers within bounds, and sessions store the results.
 pub const BOUNDED_ADD: u32 = 24;
 
+/// The key index of an etcd keyspace is kept across restarts, and Raft snapshots carry it.
+pub const ETCD_KEY_INDEX: u32 = 24;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]

@@ -108,7 +108,7 @@ fn of(
     digest.add(progress.range.start());
     digest.add(progress.range.end());
     progress.revisions.iter().for_each(|revisions| digest.add(&super::rows::encode(revisions)));
-    for part in RowKind::ALL.into_iter().filter(|part| *part != RowKind::Headers) {
+    for part in RowKind::ALL.into_iter().filter(|part| !matches!(part, RowKind::Headers | RowKind::KeyIndex)) {
         if !add_rows(part, store, pinned, progress, &mut digest, pace)? {
             return Ok(None);
         }

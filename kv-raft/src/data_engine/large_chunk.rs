@@ -130,6 +130,6 @@ impl LocalReplicaState {
         }
         let writing = store.rows().begin_write(&self.gate);
         latest.iter().for_each(|row| writing.update(row.key(), None));
-        self.add_run(store, run, progress.last_commit)
+        self.add_run(store, run, &writes, &latest)
     }
 }

@@ -79,6 +79,7 @@ pub use self::compaction::{CompactionStats, LevelStats};
 pub(crate) use self::copies::Copies;
 pub use self::error::{CreateError, DATA_ENGINE_FAILED, DataError, OpenError};
 pub(crate) use self::etcd::events::RevisionChanges;
+pub(crate) use self::etcd::key_index::IndexChange;
 pub(crate) use self::etcd::revisions::Revisions;
 pub(crate) use self::etcd::shard::{CallError, EtcdShard, usable_lease};
 pub use self::etcd::sizes::{HistoryTrim, StoreSize};

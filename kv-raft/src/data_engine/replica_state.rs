@@ -22,7 +22,7 @@ use super::changes::buffer::ChangeBuffer;
 use super::changes::idle_periods::IdlePeriods;
 use super::changes::inherited::InheritedChanges;
 use super::error::DataError;
-use super::etcd::counts::CountCache;
+use super::etcd::key_index::KeyIndex;
 use super::etcd::revisions::Revisions;
 use super::etcd::sizes::TotalsCache;
 use super::expired::NextExpiry;
@@ -107,11 +107,11 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Returns the ids of the replica's extents and journals.
+    /// Returns the ids of the replica's extents, their key indexes, and its journals.
     pub(crate) fn ids(&self) -> Vec<u64> {
         self.areas
             .extents()
-            .map(|extent| extent.0)
+            .flat_map(|extent| [extent.0, keys::index_of(extent).0])
             .chain([self.journal.id().0])
             .chain(self.inherited.journals().map(|journal| journal.0))
             .collect()
@@ -172,8 +172,8 @@ pub(crate) struct LocalReplicaState {
     pub(super) bytes_per_copy: AtomicU64,
     /// Recent changes, buffered while there are watchers.
     pub(crate) change_buffer: Arc<ChangeBuffer>,
-    /// The key counts of recent etcd lists.
-    pub(super) counts: CountCache,
+    /// Only the shard of an etcd keyspace uses it.
+    pub(crate) key_index: KeyIndex,
     pub(super) totals: TotalsCache,
     writer: Mutex<Writer>,
 }
@@ -205,7 +205,7 @@ impl LocalReplicaState {
             deletions: AtomicU64::new(0),
             bytes_per_copy: AtomicU64::new(0),
             change_buffer: Arc::default(),
-            counts: CountCache::default(),
+            key_index: KeyIndex::default(),
             totals: TotalsCache::default(),
             writer: Mutex::new(Writer { destroyed: false }),
         }
@@ -244,6 +244,7 @@ impl LocalReplicaState {
         let retention = Duration::from_millis(record.retention_ms);
         let replica_state = Self::new(shard, ReplicaId(record.replica), retention, progress);
         replica_state.set_retention(record.retention_ms, record.retention_epoch);
+        replica_state.key_index.recover(store, &replica_state.progress())?;
         if let Some(checked) = row(keys::meta_quarantine(shard))? {
             let checked = checked.as_slice().try_into().map_err(|_| damaged("quarantine mark"))?;
             replica_state.quarantine(u64::from_be_bytes(checked));

@@ -74,6 +74,7 @@ impl DataEngine {
             revisions: counts_revisions.then_some(super::Revisions::NEW),
         };
         let replica_state = Arc::new(LocalReplicaState::new(shard, replica, retention, progress));
+        replica_state.key_index.load(&self.0.store, &replica_state.progress())?;
         let mut batch = WriteBatch::default();
         replica_state.put_rows(&self.0.store, &replica_state.progress(), &mut batch);
         self.0.store.write(batch)?;

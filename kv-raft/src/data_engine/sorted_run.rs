@@ -26,10 +26,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use kv_env::FileBoundaries;
 use kv_proto::ids::ShardId;
+use kv_proto::timestamp::Timestamp;
 use rocksdb::{Options, SstFileWriter};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::error::DataError;
+use super::etcd::key_index::KeyIndex;
 use super::options::{BLOB_BYTES_MIN, TABLE_FILE_BYTES, Table, external_file};
 use super::replica_state::Progress;
 use super::scan_cursor::after;
@@ -231,6 +233,22 @@ impl SortedRun {
         }
     }
 
+    /// Records `writes`, which the run has just taken, in the key index, and keeps the resulting rows.
+    pub(super) fn defer_index(
+        &mut self,
+        index: &KeyIndex,
+        writes: &BufferedWrites,
+        latest: &[&LatestRow],
+    ) -> Result<(), DataError> {
+        let rows = index.record(&writes.indexed, latest, &self.progress)?;
+        rows.into_iter().for_each(|(table, key, row)| self.defer(table, key, row));
+        Ok(())
+    }
+
+    pub(super) fn last_commit(&self) -> Timestamp {
+        self.progress.last_commit
+    }
+
     pub(super) fn defer(&mut self, table: Table, key: Vec<u8>, row: Option<Vec<u8>>) {
         self.pending_bytes += pending_bytes(&key, row.as_deref());
         self.pending.entry(table).or_default().insert(key, row);
@@ -305,7 +323,8 @@ fn suits_a_run(writes: &BufferedWrites, is_separating: bool) -> bool {
     let lengths = || writes.latest.iter().map(|row| row.row().map(<[u8]>::len));
     let blob_bytes: usize = lengths().flatten().filter(|bytes| is_separating && *bytes >= BLOB_BYTES_MIN).sum();
     let pending: usize = writes.once.iter().map(|(_, key, row)| pending_bytes(key, row.as_deref())).sum();
+    let indexed: usize = writes.indexed.iter().map(|change| pending_bytes(&change.key, None)).sum();
     lengths().all(|length| length.is_some())
         && blob_bytes <= writes.bytes / 2
-        && pending <= writes.bytes / PENDING_DIVISOR
+        && pending + indexed <= writes.bytes / PENDING_DIVISOR
 }

@@ -17,7 +17,8 @@ use super::{DataEngine, keys};
 use crate::disk_space;
 
 /// The kinds of rows that can be large.
-pub(super) const LARGE_KINDS: [RowKind; 4] = [RowKind::Latest, RowKind::History, RowKind::Changes, RowKind::Headers];
+pub(super) const LARGE_KINDS: [RowKind; 5] =
+    [RowKind::Latest, RowKind::History, RowKind::Changes, RowKind::Headers, RowKind::KeyIndex];
 
 /// Counters that show whether a replica may have gained garbage between two readings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -27,6 +27,7 @@ impl LocalReplicaState {
         let latest = store.table(Table::Latest);
         let deletions = rows.iter().filter(|row| row.row().is_none()).count();
         self.deletions.fetch_add(deletions as u64, Ordering::Relaxed);
+        let index_rows = self.key_index.record(&writes.indexed, &rows, progress)?;
         // Range tombstones come first: a row that is still in the buffer was written after its range was deleted.
         for (start, end) in &writes.deleted_ranges {
             #[cfg(feature = "sim")]
@@ -38,7 +39,7 @@ impl LocalReplicaState {
         rows.iter().for_each(|row| put_or_delete(&mut batch, latest, row.key(), row.row()));
         store.update_headers(&mut batch, &rows)?;
         // Sorted memtable inserts are faster. The sort is stable, so a key's last change still wins.
-        let mut others: Vec<_> = writes.once.iter().collect();
+        let mut others: Vec<_> = writes.once.iter().chain(&index_rows).collect();
         others.sort_by_key(|(table, key, _)| (table, key));
         for (table, key, row) in others {
             put_or_delete(&mut batch, store.table(*table), key, row.as_deref());

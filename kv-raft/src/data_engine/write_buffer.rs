@@ -26,6 +26,7 @@ use kv_proto::timestamp::Timestamp;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::error::DataError;
+use super::etcd::key_index::IndexChange;
 use super::options::Table;
 use super::replica_state::{LocalReplicaState, Progress};
 use super::rows::VersionHeader;
@@ -155,6 +156,8 @@ pub(crate) struct ChunkWrites {
     pub(crate) is_bulk_load: bool,
     /// Rows that are not read until they are in RocksDB, in order. `None` deletes the row.
     pub(crate) once: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
+    /// The changes for the key index of an etcd keyspace, in order.
+    pub(crate) indexed: Vec<IndexChange>,
     /// The earliest expiry time among the written keys.
     pub(crate) first_expiry: Option<Timestamp>,
     /// The changed leases and attached keys, with their new expiry.
@@ -184,6 +187,7 @@ pub(super) struct BufferedWrites {
     /// Whether any change to `latest` is not a part of a sorted bulk load.
     pub(super) has_ordinary_rows: bool,
     pub(super) once: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
+    pub(super) indexed: Vec<IndexChange>,
     pub(super) sessions: BTreeMap<ClientId, Option<Vec<u8>>>,
     pub(super) membership: bool,
     pub(super) quarantined: Option<u64>,
@@ -208,6 +212,9 @@ impl BufferedWrites {
             self.bytes += ROW_OVERHEAD + key.len() + row.as_ref().map_or(0, Vec::len);
         }
         self.once.extend(once);
+        // The drain makes about two index rows of each change.
+        self.bytes += changed.indexed.iter().map(|change| 2 * (ROW_OVERHEAD + change.key.len())).sum::<usize>();
+        self.indexed.extend(changed.indexed);
         for (client, row) in sessions {
             self.bytes += row.as_ref().map_or(0, Vec::len);
             match self.sessions.insert(client, row) {
@@ -349,16 +356,36 @@ impl LocalReplicaState {
         self.drain(store, Drain::Memory)
     }
 
-    /// Adds a complete run to the drained buffer, and ingests it. Meanwhile, reads of its keys wait. Blocking.
-    pub(super) fn add_run(&self, store: &Store, complete: SortedRun, last_commit: Timestamp) -> Result<(), DataError> {
+    /// Runs `work` while RocksDB has all drained rows, and no drain can add others. Blocking.
+    pub(super) fn between_drains<T>(
+        &self,
+        store: &Store,
+        work: impl FnOnce() -> Result<T, DataError>,
+    ) -> Result<T, DataError> {
         let mut run = self.write_buffer.run.lock();
+        self.settle(store, &mut run)?;
+        store.check_healthy()?;
+        work()
+    }
+
+    /// Adds a complete run of `writes` to the drained buffer, and ingests it. `latest` are their changes to that table.
+    /// Meanwhile, reads of its keys wait. Blocking.
+    pub(super) fn add_run(
+        &self,
+        store: &Store,
+        mut complete: SortedRun,
+        writes: &BufferedWrites,
+        latest: &[&LatestRow],
+    ) -> Result<(), DataError> {
+        let mut run = self.write_buffer.run.lock();
+        complete.defer_index(&self.key_index, writes, latest)?;
         let mut rows = self.write_buffer.rows.write();
         assert!(rows.is_empty(), "the buffer was drained under the writer lock");
-        rows.last_commit = last_commit;
+        rows.last_commit = complete.last_commit();
         rows.run_keys = Some(complete.keys());
         drop(rows);
         *run = Some(complete);
-        self.finish_run(store, &mut run)
+        self.settle(store, &mut run)
     }
 
     fn drain(&self, store: &Store, drain: Drain) -> Result<(), DataError> {
@@ -387,6 +414,8 @@ impl LocalReplicaState {
             if !SortedRun::take(&mut run, store, self.shard, &writing, &rows, may_begin_run)? {
                 self.finish_run(store, &mut run)?;
                 self.write_batch(store, &writing, rows)?;
+            } else if let Some(run) = run.as_mut() {
+                run.defer_index(&self.key_index, &writing, &rows)?;
             }
             let mut buffered = self.write_buffer.rows.write();
             let earlier_keys = std::mem::replace(&mut buffered.run_keys, run.as_ref().map(SortedRun::keys));
@@ -396,10 +425,16 @@ impl LocalReplicaState {
             // Free the rows outside the lock.
             drop((written, writing, earlier_keys));
         }
-        if drain == Drain::Completely || run.as_ref().is_some_and(|run| run.is_full(store)) {
-            self.finish_run(store, &mut run)?;
+        if drain == Drain::Completely || run.as_ref().is_none_or(|run| run.is_full(store)) {
+            self.settle(store, &mut run)?;
         }
         store.check_healthy()
+    }
+
+    /// Ends the sorted run, and then rebalances the key index, which needs all drained rows in RocksDB.
+    fn settle(&self, store: &Store, run: &mut Option<SortedRun>) -> Result<(), DataError> {
+        self.finish_run(store, run)?;
+        self.key_index.rebalance(store)
     }
 
     /// If the ingestion fails, the engine fails and the run's keys stay unreadable.

@@ -151,8 +151,8 @@ pub(super) async fn compare(shared: Arc<Shared>, check: Duration) {
     repeat(&shared, period, poll).await;
 }
 
-/// Expires keys and leases, and applies retention settings, on the shards that this node leads. Decides which replicas
-/// are dormant.
+/// Expires keys and leases, and applies retention settings, on the shards that this node leads. Starts to build missing
+/// key indexes, and decides which replicas are dormant.
 pub(super) async fn expire(shared: Arc<Shared>) {
     // The period that the last scan covers. A clock that steps out of it causes another scan.
     let mut scanned = 0..0;
@@ -173,6 +173,7 @@ pub(super) async fn expire(shared: Arc<Shared>) {
             replica.consider_expired(now);
             replica.consider_leases(now);
             replica.consider_retention(now);
+            replica.consider_key_index();
         }
         shared.replicas.retain_polled(|replica| needs_polls(replica, next_scan));
     };
@@ -187,6 +188,7 @@ fn needs_polls(replica: &Replica, until: Timestamp) -> bool {
         || replica.may_expire_keys(until)
         || replica.tracks_leases()
         || replica.retention_work(until).is_some()
+        || replica.unindexed_view().is_some()
 }
 
 /// Unblocks elections in which the only viable candidate is unfit to lead, or in which voters still hear a leader that

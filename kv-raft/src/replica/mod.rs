@@ -49,6 +49,7 @@ mod split;
 mod expiry;
 mod leases;
 mod retention;
+mod key_index;
 
 mod membership;
 
@@ -161,6 +162,7 @@ pub struct Replica {
     /// Whether a task is removing expired keys.
     removes_expired: AtomicBool,
     ends_leases: AtomicBool,
+    builds_key_index: AtomicBool,
     releases: parking_lot::Mutex<leases::ReleaseQueue>,
     /// None until this replica first tracks leases as the leader.
     renewal_grace: parking_lot::Mutex<Option<leases::RenewalGrace>>,
@@ -246,6 +248,7 @@ impl Replica {
             locks,
             removes_expired: AtomicBool::new(false),
             ends_leases: AtomicBool::new(false),
+            builds_key_index: AtomicBool::new(false),
             releases: parking_lot::Mutex::default(),
             renewal_grace: parking_lot::Mutex::default(),
             etcd_state: parking_lot::Mutex::default(),

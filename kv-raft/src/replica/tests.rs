@@ -4,6 +4,7 @@ mod dormancy;
 mod expiry;
 mod flow_control;
 mod interruptions;
+mod key_index;
 mod locks;
 
 use std::collections::BTreeMap;

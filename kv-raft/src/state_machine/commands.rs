@@ -121,7 +121,7 @@ impl<'a> Applier<'a, '_> {
         let (Decision { mut reply, mut edits }, written) = self.evaluate(command, commit)?;
         let Self { overlay, progress, effects: Effects { changed, copies, followed, .. }, .. } = self;
         if let Some(etcd) = &mut self.etcd {
-            edits = etcd.number(overlay, edits, written)?;
+            edits = etcd.number(overlay, edits, written, changed)?;
         }
         if overlay.keeps_history() {
             self.history.keep(overlay, &edits, written, changed, copies, |key, value_bytes| {

@@ -209,7 +209,7 @@ impl<'a, 's> Overlay<'a, 's> {
         ends: Visitor<'_>,
     ) -> Result<bool, DataError> {
         let (start, end) = keys::latest_range(extent, range);
-        let mut stored = self.store.scan_headers(&start, &end, fills_cache);
+        let mut stored = self.store.scan_headers(Table::Latest, &start, &end, fills_cache);
         let mut earlier = self.written_within(range).peekable();
         loop {
             let (key, header) = stored.header()?.unzip();

@@ -160,6 +160,7 @@ impl Core {
         let has_range_changed = progress.range_epoch != before.range_epoch;
         // Load the snapshot's locks before its data becomes readable.
         let mut transactions = load_transactions(&store, &replica_state, &progress)?;
+        replica_state.key_index.load(&store, &progress)?;
         replica_state.publish(Arc::new(progress));
         replica_state.change_buffer.restart(&replica_state.progress());
         transactions.replace(self.transactions())?;

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use kv_env::FileReader;
 use kv_proto::ids::ExtentId;
-use kv_proto::levels::{BLOB_FILES, SNAPSHOT_FIELDS};
+use kv_proto::levels::{BLOB_FILES, ETCD_KEY_INDEX, SNAPSHOT_FIELDS};
 use parking_lot::Mutex;
 
 use super::snapshot::SnapshotView;
@@ -102,7 +102,9 @@ impl SnapshotSource {
             part.bounds(&view.progress).into_iter().rev().map(stretch)
         };
         let has_headers = view.store().level() >= BLOB_FILES;
+        let has_key_index = view.store().level() >= ETCD_KEY_INDEX;
         let parts = RowKind::ALL.into_iter().filter(|part| *part != RowKind::Headers || has_headers);
+        let parts = parts.filter(|part| *part != RowKind::KeyIndex || has_key_index);
         let left = parts.rev().flat_map(stretches).collect();
         let has_fields = view.store().level() >= SNAPSHOT_FIELDS;
         let cursor =

@@ -12,6 +12,7 @@ use kv_proto::pb::etcd::shard::{Page, PageRequest, Refusal};
 use kv_proto::timestamp::Timestamp;
 use rocksdb::Snapshot;
 
+use super::index_reads::{PartialCount, SCANNED_KEYS_MAX};
 use super::shard::{CallError, EtcdShard};
 use super::timestamps::JournalCursor;
 use crate::command::Versioned;
@@ -21,8 +22,7 @@ use crate::data_engine::scan::{ScanAction, ScanEntry, ScanPage, ScanSpec, ScanWo
 /// A page ends once its keys and values reach this size.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
 
-/// A scan ends after this many stored or deleted keys, or after rows of this size.
-const SCANNED_KEYS_MAX: usize = 16_384;
+/// A scan also ends after rows of this size.
 const SCANNED_BYTES_MAX: usize = 64 << 20;
 
 impl ReadView {
@@ -44,6 +44,7 @@ impl ReadView {
         if selection.is_single() && revision == shard.revisions.current {
             return Ok(single_key_page(shard, request, self.get_exactly(range.start())?));
         }
+        let is_indexed = !self.lacks_key_index();
         let snapshot = self.snapshot()?;
         let at = if revision < shard.revisions.current {
             let next = JournalCursor::new(self, &snapshot).seek_revision(revision + 1)?.ok_or(Refusal::Compacted)?;
@@ -52,7 +53,7 @@ impl ReadView {
             // The latest versions are faster to scan than a past state.
             (!self.is_latest()).then(|| self.last_commit())
         };
-        let page = self.scan_page(&snapshot, shard, request, range, revision, at)?;
+        let page = self.scan_page(&snapshot, shard, request, range, at, is_indexed)?;
         self.check_still_stored(revision)?;
         Ok(page)
     }
@@ -84,21 +85,26 @@ impl ReadView {
         if latest.is_some_and(|latest| revision < latest.released) { Err(Refusal::Compacted) } else { Ok(()) }
     }
 
-    /// Scans the keys to return and then, without their values, the keys to count.
+    /// Scans the keys to return, and counts the rest. Until the key index is complete, a count scans the stored rows.
     fn scan_page(
         &self,
         snapshot: &Snapshot<'_>,
         shard: &EtcdShard,
         request: &PageRequest,
         range: KeyRange,
-        revision: i64,
         at: Option<Timestamp>,
+        is_indexed: bool,
     ) -> Result<Page, CallError> {
         // The rest of a long count would evict the blocks that other requests need, including the list's next pages.
-        let uncached = (request.is_continuation && request.limit == 0).then(|| self.clone().without_caching());
+        let is_long_count = !is_indexed && request.is_continuation && request.limit == 0;
+        let uncached = is_long_count.then(|| self.clone().without_caching());
         let view = uncached.as_ref().unwrap_or(self);
         let scan = |range: KeyRange, limit_entries, keys_only| {
             let spec = ScanSpec { range, limit_entries, limit_bytes: PAGE_BYTES, keys_only, at, reverse: false };
+            // A scan of a past state would also read the old values that the page does not return.
+            if is_indexed && (keys_only || at.is_some()) {
+                return view.scan_index(snapshot, &spec);
+            }
             view.scan_snapshot(snapshot, &spec, &mut |key, work| scan_action(shard, &spec.range, key, work))
         };
         let rest = |next: Option<Bytes>| KeyRange::new(next?, range.end().clone());
@@ -111,24 +117,19 @@ impl ReadView {
             kvs.extend(found.entries.into_iter().map(convert));
             left = rest(found.next);
         }
-        let mut count = kvs.len();
+        let mut count = kvs.len() as u64;
         if let Some(range) = left.take_if(|_| kvs.len() == limit) {
-            let cache = &self.replica_state().counts;
-            let known = cache.find(revision, &range);
-            let scan_end = known.as_ref().map_or(range.end(), |known| &known.start);
-            if let Some(unknown) = KeyRange::new(range.start().clone(), scan_end.clone()) {
-                let found = scan(unknown, usize::MAX, true)?;
-                cache.record(revision, range.start(), found.next.as_ref().unwrap_or(scan_end), &found.entries);
-                count += found.entries.len();
-                left = rest(found.next);
-            }
-            if let Some(known) = known.filter(|_| left.is_none()) {
-                count += known.keys;
-                left = rest(Some(known.end));
-            }
+            let counted = if is_indexed {
+                view.count_keys(snapshot, &range, at.unwrap_or(self.last_commit()))?
+            } else {
+                let found = scan(range, usize::MAX, true)?;
+                PartialCount { keys: found.entries.len() as u64, next: found.next }
+            };
+            count += counted.keys;
+            left = rest(counted.next);
         }
         let next_key = left.map(|left| Bytes::copy_from_slice(shard.decode(left.start()))).unwrap_or_default();
-        Ok(Page { kvs, count: count as i64, next_key })
+        Ok(Page { kvs, count: count.cast_signed(), next_key })
     }
 }
 

@@ -55,9 +55,17 @@ impl ReadView {
             at: Some(at),
             reverse: false,
         };
-        let page = self.scan_some(&spec, &mut |key, work| {
-            if is_spent(work) && key > spec.range.start() { ScanAction::Pause(key.clone()) } else { ScanAction::Take }
-        })?;
+        let page = if request.keys_only && !self.lacks_key_index() {
+            self.scan_index(&self.snapshot()?, &spec)?
+        } else {
+            self.scan_some(&spec, &mut |key, work| {
+                if is_spent(work) && key > spec.range.start() {
+                    ScanAction::Pause(key.clone())
+                } else {
+                    ScanAction::Take
+                }
+            })?
+        };
         let mut used_leases = BTreeSet::new();
         for ScanEntry { key, versioned } in page.entries {
             if shard.is_visible(&key) {

@@ -258,6 +258,7 @@ fn delete_unclaimed(store: &Store, id: u64, claims: &[ClaimScope]) -> Result<boo
     if is_whole {
         delete_range(store, Table::Meta, &start, &end, &mut batch)?;
         delete_range(store, Table::Meta, &RowKind::Attachments.start(id), &RowKind::Attachments.end(id), &mut batch)?;
+        delete_range(store, Table::History, &RowKind::KeyIndex.start(id), &RowKind::KeyIndex.end(id), &mut batch)?;
         // Delete the summary of a snapshot that was never installed.
         for letter in keys::META_SUMMARIES.into_iter().filter(|_| claims.is_empty()) {
             batch.delete_cf(store.table(Table::Meta), keys::meta_summary(letter, extent));

@@ -2,7 +2,8 @@
 //! that separate the replicas of a node.
 //!
 //! - latest: extent (8), encoded key
-//! - history: extent (8), escaped key, timestamp at which the version was replaced (8)
+//! - history: extent (8), escaped key, timestamp at which the version was replaced (8). The key index of an etcd
+//!   keyspace has the same layout (`etcd::index_rows`)
 //! - changes: journal (8), commit timestamp (8), log index (8), index of the command in the entry (4). The last two are
 //!   absent in rows written by build 583d185 or received at feature level 1, so replicas may store the same change
 //!   under either form.
@@ -27,6 +28,9 @@ pub(crate) const ID_BYTES: usize = 8;
 const TIMESTAMP_BYTES: usize = 8;
 /// The length of a changes key at feature level 1, which is also the prefix that checksums cover.
 pub(crate) const CHANGE_BYTES_1: usize = ID_BYTES + TIMESTAMP_BYTES;
+
+/// Distinguishes the id of an extent's key index from the extent's own.
+const INDEX_BIT: u64 = 1 << 63;
 
 /// A zero byte inside a key is followed by this; it sorts after [`END_OF_KEY`].
 const ZERO_IN_KEY: u8 = 0xff;
@@ -168,6 +172,16 @@ pub(crate) fn history_end(key: &[u8]) -> Option<Timestamp> {
 /// Returns the extent or journal id of a key.
 pub(crate) fn id_of(key: &[u8]) -> Option<u64> {
     key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes))
+}
+
+/// Returns the id under which the history holds the key index of an etcd keyspace's extent.
+pub(crate) fn index_of(extent: ExtentId) -> ExtentId {
+    ExtentId(extent.0 | INDEX_BIT)
+}
+
+/// The inverse of [`index_of`]. Returns `None` for the id of an extent or journal.
+pub(crate) fn indexed_extent(id: u64) -> Option<ExtentId> {
+    id.checked_sub(INDEX_BIT).map(ExtentId)
 }
 
 /// Returns an extent's exclusive upper bound. Ids count up from 1, so there is always a next id.

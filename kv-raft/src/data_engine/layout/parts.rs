@@ -4,6 +4,7 @@
 //!
 //! Not here: key layout (`keys`); value layout and replica metadata (`rows`).
 
+use kv_proto::ids::ExtentId;
 use kv_proto::timestamp::Timestamp;
 
 use super::keys::{self, ID_BYTES};
@@ -25,11 +26,13 @@ pub(crate) enum RowKind {
     Headers,
     /// The keys of each lease. Only etcd keyspaces have these rows, so no two shards share them.
     Attachments,
+    /// The versions of an etcd keyspace without their values, and its key counts. They differ between replicas.
+    KeyIndex,
 }
 
 impl RowKind {
     /// All kinds, in the order that snapshots and checksums use.
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Latest,
         Self::History,
         Self::Changes,
@@ -38,12 +41,13 @@ impl RowKind {
         Self::Transactions,
         Self::Headers,
         Self::Attachments,
+        Self::KeyIndex,
     ];
 
     pub(crate) fn table(self) -> Table {
         match self {
             Self::Latest => Table::Latest,
-            Self::History => Table::History,
+            Self::History | Self::KeyIndex => Table::History,
             Self::Changes => Table::Changes,
             Self::Headers => Table::Headers,
             Self::Sessions | Self::Expiries | Self::Transactions | Self::Attachments => Table::Meta,
@@ -53,7 +57,7 @@ impl RowKind {
     /// Returns the tag that precedes the id in keys of this kind.
     fn letter(self) -> Option<u8> {
         match self {
-            Self::Latest | Self::History | Self::Changes | Self::Headers => None,
+            Self::Latest | Self::History | Self::Changes | Self::Headers | Self::KeyIndex => None,
             Self::Sessions => Some(keys::META_SESSION),
             Self::Expiries => Some(keys::META_EXPIRY),
             Self::Transactions => Some(keys::META_TRANSACTION),
@@ -63,6 +67,7 @@ impl RowKind {
 
     /// Returns the lower bound of the keys under an extent or journal id.
     pub(crate) fn start(self, id: u64) -> Vec<u8> {
+        let id = if self == Self::KeyIndex { keys::index_of(ExtentId(id)).0 } else { id };
         self.letter().into_iter().chain(id.to_be_bytes()).collect()
     }
 
@@ -73,10 +78,14 @@ impl RowKind {
 
     /// Returns the extent or journal id of a key, or `None` for a key of another kind.
     pub(crate) fn id_of(self, key: &[u8]) -> Option<u64> {
-        keys::id_of(match self.letter() {
+        let id = keys::id_of(match self.letter() {
             Some(letter) => key.strip_prefix(&[letter])?,
             None => key,
-        })
+        })?;
+        match keys::indexed_extent(id) {
+            Some(extent) => (self == Self::KeyIndex).then_some(extent.0),
+            None => (self != Self::KeyIndex).then_some(id),
+        }
     }
 
     /// Returns whether these rows are prefixed by a journal rather than an extent.
@@ -99,8 +108,8 @@ impl RowKind {
             Self::History => stretches.map(|(extent, keys)| keys::history_range(extent, &keys)).collect(),
             Self::Changes => progress.inherited.changes().chain([self.in_journal(progress)]).collect(),
             Self::Sessions | Self::Transactions => vec![self.in_journal(progress)],
-            Self::Attachments if progress.revisions.is_none() => Vec::new(),
-            Self::Expiries | Self::Attachments => {
+            Self::Attachments | Self::KeyIndex if progress.revisions.is_none() => Vec::new(),
+            Self::Expiries | Self::Attachments | Self::KeyIndex => {
                 progress.areas.extents().map(|extent| (self.start(extent.0), self.end(extent.0))).collect()
             }
         }
@@ -117,7 +126,7 @@ impl RowKind {
                 let is_there = || self.id_of(key) == Some(progress.areas.of(expiring).0);
                 progress.range.contains(expiring) && is_there()
             }),
-            Self::History => is_kept(keys::history_end(key)),
+            Self::History | Self::KeyIndex => is_kept(keys::history_end(key)),
             // An etcd watch may start at the released revision, whose commit can be the safepoint.
             Self::Changes if progress.revisions.is_some() => is_kept(keys::change_commit(key).map(Timestamp::next)),
             Self::Changes => is_kept(keys::change_commit(key)),
@@ -155,7 +164,8 @@ impl RowKind {
             | Self::Expiries
             | Self::Transactions
             | Self::Headers
-            | Self::Attachments => key,
+            | Self::Attachments
+            | Self::KeyIndex => key,
             Self::Changes => key.get(..keys::CHANGE_BYTES_1).unwrap_or(key),
         }
     }

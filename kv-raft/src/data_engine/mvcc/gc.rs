@@ -35,11 +35,16 @@ impl Safepoints {
     /// Publishes each replica's durable safepoint for its own rows, so that the halves of a split do not hold each other
     /// back. Rows that replicas share get the lowest.
     pub(crate) fn publish(&self, replicas: &[Arc<Progress>]) {
-        let of_kind = |kind: RowKind| {
-            let of_replica = |replica: &Arc<Progress>| kind.bounds(replica).into_iter().zip(repeat(replica.safepoint));
-            (kind.table(), Arc::new(replicas.iter().flat_map(of_replica).collect()))
+        let of_table = |table: Table| {
+            let mut ranges = Vec::new();
+            for kind in RowKind::ALL.into_iter().filter(|kind| kind.table() == table) {
+                for replica in replicas {
+                    ranges.extend(kind.bounds(replica).into_iter().zip(repeat(replica.safepoint)));
+                }
+            }
+            (table, Arc::new(ranges.into_iter().collect()))
         };
-        self.durable.store(Arc::new([RowKind::History, RowKind::Changes].map(of_kind).into()));
+        self.durable.store(Arc::new([Table::History, Table::Changes].map(of_table).into()));
     }
 
     /// Protects the versions that are readable at `safepoint` until the guard is dropped.
@@ -57,7 +62,8 @@ impl Safepoints {
 /// Returns the timestamp at which a row stopped being current, if the table holds such rows.
 pub(crate) fn end_of(table: Table, key: &[u8]) -> Option<Timestamp> {
     match table {
-        Table::History => keys::history_end(key),
+        // The current rows of a key index have no end.
+        Table::History => keys::history_end(key).filter(|end| *end < Timestamp::MAX),
         Table::Changes => keys::change_commit(key),
         Table::Latest | Table::Meta | Table::Headers => None,
     }

@@ -6,16 +6,20 @@
 use std::collections::BTreeSet;
 
 use kv_proto::ids::LeaseId;
+use kv_proto::timestamp::Timestamp;
 
 use crate::command::{KeyRevisions, Lifetime};
-use crate::data_engine::EtcdShard;
+use crate::data_engine::{EtcdShard, IndexChange};
 use crate::state_machine::decide::{Edit, View};
 
 /// Numbers the edits, and advances the shard's revision if they change a visible key. `view` is the state before them.
+/// Adds the changes of visible keys to `indexed`.
 pub(super) fn number<'a, V: View>(
     view: &V,
     shard: &mut EtcdShard,
     edits: Vec<Edit<'a>>,
+    commit: Timestamp,
+    indexed: &mut Vec<IndexChange>,
 ) -> Result<Vec<Edit<'a>>, V::Error> {
     let revision = shard.revisions.current + 1;
     let mut numbered = Vec::with_capacity(edits.len());
@@ -43,6 +47,8 @@ pub(super) fn number<'a, V: View>(
             } else if before.is_none() {
                 continue;
             }
+            let is_deletion = matches!(edit, Edit::Delete { .. });
+            indexed.push(IndexChange { key: key.into(), commit, replaced: before, is_deletion });
             if old_lease != new_lease {
                 numbered.extend(old_lease.map(|lease| Edit::SetAttached { key, lease, is_attached: false }));
                 numbered.extend(new_lease.map(|lease| Edit::SetAttached { key, lease, is_attached: true }));

@@ -22,7 +22,8 @@ use super::{lease_end, numbering};
 use crate::command::{Command, EtcdOperation, Expiry, LEASED, Operation, Reply, Versioned};
 use crate::data_engine::rows::{VersionHeader, damaged};
 use crate::data_engine::{
-    CallError, DataError, EtcdShard, LatestRow, Progress, RevisionChanges, Revisions, RowValue, usable_lease,
+    CallError, ChunkWrites, DataError, EtcdShard, LatestRow, Progress, RevisionChanges, Revisions, RowValue,
+    usable_lease,
 };
 use crate::state_machine::decide::{Edit, View as _};
 use crate::state_machine::overlay::Overlay;
@@ -239,12 +240,13 @@ impl<'a> EtcdWriter<'a> {
         }
     }
 
-    /// Completes the edits of a command. Call it before `overlay` records them.
+    /// Completes the edits of a command, and notes them in `changed` for the key index. Call it before `overlay` records them.
     pub(crate) fn number(
         &mut self,
         overlay: &Overlay<'a, '_>,
         mut edits: Vec<Edit<'a>>,
         commit: Timestamp,
+        changed: &mut ChunkWrites,
     ) -> Result<Vec<Edit<'a>>, DataError> {
         let unchanged_values = std::mem::take(&mut self.unchanged_values);
         for edit in &mut edits {
@@ -255,7 +257,7 @@ impl<'a> EtcdWriter<'a> {
             }
         }
         edits.extend(lease_end::delete_attached(overlay, &self.shard, &edits, commit, &mut self.work, self.arena)?);
-        let mut edits = numbering::number(overlay, &mut self.shard, edits)?;
+        let mut edits = numbering::number(overlay, &mut self.shard, edits, commit, &mut changed.indexed)?;
         std::mem::take(&mut self.copied).apply(&mut edits, &mut self.shard.revisions);
         self.count_written(overlay, &edits)?;
         for key in edits.iter().filter_map(Edit::changed_key).filter(|key| self.shard.is_visible(key)) {

@@ -1,6 +1,8 @@
 //! The shard of an etcd keyspace: equal replicas, equal sources of events, and the limits of its history.
 //! `tests/etcd` compares the meaning of requests with a real etcd.
 
+mod key_index;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -15,7 +17,7 @@ use kv_proto::pb::etcd::shard::{self, Call, EventPosition, EventsRequest, LeaseR
 
 use super::*;
 use crate::command::{EtcdOperation, Reply};
-use crate::data_engine::{HistoryTrim, StoreSize, Table};
+use crate::data_engine::{HistoryTrim, RowKind, StoreSize, Table};
 use crate::state_machine::SnapshotData;
 
 /// 2027-01-01.
@@ -27,23 +29,33 @@ struct Shard {
     machine: StateMachine,
     entries: Vec<Entry>,
     now_ms: u64,
-    _directory: tempfile::TempDir,
+    /// The commit timestamp of each revision.
+    commits: BTreeMap<i64, Timestamp>,
+    directory: tempfile::TempDir,
 }
 
 impl Shard {
     fn new() -> Self {
+        Self::at_level(kv_proto::levels::NEWEST)
+    }
+
+    fn at_level(level: u32) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let engine = open(directory.path());
-        raise_level(&engine, kv_proto::levels::NEWEST);
+        raise_level(&engine, level);
         engine.create(NewReplica { counts_revisions: true, ..new_replica(SHARD, 1, HOUR) }).unwrap();
-        Self { machine: machine(&engine, SHARD), engine, entries: Vec::new(), now_ms: START_MS, _directory: directory }
+        let machine = machine(&engine, SHARD);
+        Self { machine, engine, entries: Vec::new(), now_ms: START_MS, commits: BTreeMap::new(), directory }
     }
 
     fn apply(&mut self, command: EncodedCommand) -> Reply {
         self.now_ms += 1;
         let payload = EntryPayload::Normal(CommandBatch::new(Timestamp::from_millis(self.now_ms), &[command]));
         self.entries.push(Entry { log_id: log_id(self.entries.len() as u64 + 1), payload });
-        reply_to(&self.machine, self.entries.last().unwrap()).0.remove(0)
+        let reply = reply_to(&self.machine, self.entries.last().unwrap()).0.remove(0);
+        let view = self.engine.view(SHARD).unwrap();
+        self.commits.entry(view.revision().unwrap()).or_insert(view.last_commit());
+        reply
     }
 
     fn native(&mut self, operations: Vec<Operation<'_>>) {
@@ -61,7 +73,11 @@ impl Shard {
 
     /// Returns the first `limit` keys at a revision, and the number of all.
     fn range(&self, revision: i64, limit: u64) -> Result<(Vec<KeyValue>, i64), Refusal> {
-        let mut request = PageRequest { key: UNBOUNDED, range_end: UNBOUNDED, revision, limit, ..Default::default() };
+        self.pages(PageRequest { revision, limit, ..all_keys() })
+    }
+
+    /// Returns the keys and the count of a request and its continuations.
+    fn pages(&self, mut request: PageRequest) -> Result<(Vec<KeyValue>, i64), Refusal> {
         let (mut kvs, mut count) = (Vec::new(), 0);
         while !request.key.is_empty() {
             let reply = self.read(Kind::Page(request.clone()));
@@ -104,11 +120,16 @@ impl Shard {
 
     async fn copy_by_snapshot(&mut self) -> Self {
         let (meta, view) = snapshots::current(&mut self.machine).await;
-        let mut copy = Self::new();
+        let mut copy =
+            Self { entries: self.entries.clone(), now_ms: self.now_ms, commits: self.commits.clone(), ..Self::new() };
         copy.machine.install_snapshot(&meta, SnapshotData::View(view)).await.unwrap();
         assert_eq!(copy.engine.checksum(SHARD).unwrap(), self.engine.checksum(SHARD).unwrap());
         copy
     }
+}
+
+fn all_keys() -> PageRequest {
+    PageRequest { key: UNBOUNDED, range_end: UNBOUNDED, ..Default::default() }
 }
 
 fn txn(operations: impl IntoIterator<Item = Request>) -> Kind {
@@ -234,7 +255,7 @@ async fn an_idle_store_frees_deleted_values_and_can_still_be_watched_from_its_re
     shard.apply(release.command());
     shard.engine.flush().await.unwrap();
     shard.engine.compact(SHARD).unwrap();
-    assert_eq!(shard.engine.store().scan(Table::History, &[0], &[0xff]).row().unwrap(), None);
+    assert_eq!(shard.engine.store().scan(Table::History, &[0], &RowKind::KeyIndex.start(0)).row().unwrap(), None);
     for shard in [shard.copy_by_snapshot().await, shard] {
         let seen = shard.events(3, false).unwrap().into_iter().map(|event| (event.kv.unwrap().key, event.prev_kv));
         assert_eq!(seen.collect::<Vec<_>>(), [("b".into(), None), ("a".into(), None)]);
@@ -278,7 +299,7 @@ async fn too_many_keys_refuse_a_deletion_and_outlive_the_command_that_ends_their
 }
 
 #[tokio::test]
-async fn later_pages_of_a_list_reuse_its_counts_and_every_count_is_exact() {
+async fn every_count_of_a_large_range_is_exact() {
     let mut shard = Shard::new();
     let key = |number: u64| Bytes::from(format!("{number:05}"));
     shard.write(txn((0..20_000).map(|number| put_key(key(number), 0))));
@@ -295,7 +316,7 @@ async fn later_pages_of_a_list_reuse_its_counts_and_every_count_is_exact() {
         }
         counts
     };
-    assert_eq!(counts(2, 0, 20_000).len(), 2, "one call cannot scan all keys");
+    assert_eq!(counts(2, 0, 20_000), [20_000]);
     assert_eq!(counts(2, 500, 20_000), [19_500]);
     let dice = &mut Dice(1);
     for revision in [2, 3].repeat(100) {
@@ -317,13 +338,13 @@ async fn a_late_cleanup_spares_the_keys_of_a_lease_that_was_granted_again() {
 }
 
 #[tokio::test]
-async fn only_the_first_call_of_a_count_fills_the_block_cache() {
-    let mut shard = Shard::new();
+async fn without_the_key_index_only_the_first_call_of_a_count_fills_the_block_cache() {
+    let mut shard = Shard::at_level(kv_proto::levels::ETCD_QUOTA);
     shard.write(txn((0..512).map(|number| {
         let key = format!("{number:03}").into();
         Request::RequestPut(PutRequest { key, value: vec![7; 1024].into(), ..Default::default() })
     })));
-    shard.engine.flush().await.unwrap();
+    let shard = shard.copy_by_snapshot().await;
     let store = shard.engine.store();
     let cached_after = |is_continuation| {
         let request = PageRequest { key: UNBOUNDED, range_end: UNBOUNDED, is_continuation, ..Default::default() };
@@ -386,7 +407,7 @@ async fn a_trim_frees_only_compacted_history_and_a_raise_compacts_all() {
         shard.engine.flush().await.unwrap();
         shard.engine.compact(SHARD).unwrap();
         assert_eq!(versions(&shard), expected);
-        let mut stored = shard.engine.store().scan(Table::History, &[0], &[0xff]);
+        let mut stored = shard.engine.store().scan(Table::History, &[0], &RowKind::KeyIndex.start(0));
         for _ in 0..expected[0] + expected[1] {
             assert!(stored.row().unwrap().is_some());
             stored.advance();
