@@ -126,8 +126,8 @@ impl Store {
         }
     }
 
-    /// Returns the headers of the `latest` or `history` table from `start` up to, but excluding, `end`. The caller keeps
-    /// the replica from writing to the `latest` table meanwhile. Blocking.
+    /// Returns the headers of the `latest` or `history` table from `start` up to, but excluding, `end`. The caller
+    /// keeps the replica from writing to the `latest` table meanwhile. Blocking.
     pub(crate) fn scan_headers(&self, table: Table, start: &[u8], end: &[u8], fills_cache: bool) -> HeaderCursor<'_> {
         let options = IteratorOptions { fills_cache, ..IteratorOptions::default() };
         let mut rows = self.scan_without_blobs(table, start, end, options);

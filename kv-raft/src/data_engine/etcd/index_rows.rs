@@ -1,8 +1,8 @@
 //! The rows of an etcd keyspace's key index, and a cursor over its keys.
 //!
 //! The rows are in the `history` table, under the extent's id with its highest bit set. Each has the key of an old
-//! version, so garbage collection treats them alike, and a current row ends at the highest timestamp. A tag precedes the
-//! encoded key:
+//! version, so garbage collection treats them alike, and a current row ends at the highest timestamp. A tag precedes
+//! the encoded key:
 //!
 //! | tag | key | row |
 //! |---|---|---|

@@ -1,8 +1,8 @@
 //! Maintains the key index of an etcd keyspace: every version without its value, and the number of keys in each segment
 //! (docs/adr/0109).
 //!
-//! Applying a command only notes its [`IndexChange`]s. The drain of the write buffer turns them into rows, and then splits
-//! and merges segments. Data from before the index is added in slices between drains.
+//! Applying a command only notes its [`IndexChange`]s. The drain of the write buffer turns them into rows, and then
+//! splits and merges segments. Data from before the index is added in slices between drains.
 //!
 //! Invariants: the index rows of a change are written atomically with it; between drains, the segments in memory equal
 //! the stored ones; the index is local, so replicas may have different segments.
@@ -110,8 +110,8 @@ impl KeyIndex {
         self.complete_extent.load(Ordering::Acquire) == extent_of(progress).0
     }
 
-    /// Counts the changes of a drain, and returns the rows that must be written with them. `latest` are the drain's rows
-    /// for that table, and `progress` is the state after them.
+    /// Counts the changes of a drain, and returns the rows that must be written with them. `latest` are the drain's
+    /// rows for that table, and `progress` is the state after them.
     pub(in crate::data_engine) fn record(
         &self,
         changes: &[IndexChange],

@@ -273,7 +273,7 @@ impl Segments {
         }
     }
 
-    /// Splits the overfull segments. `scan` adds the keys of a range to the pieces, as they are at the last commit `at`.
+    /// Splits the overfull segments. `scan` adds the keys of a range to the pieces, as of the last commit `at`.
     pub(super) fn split<E>(
         &mut self,
         at: Timestamp,
@@ -362,11 +362,11 @@ mod tests {
         let segments = ascending(2000);
         for (counted, at) in [(range(7, 1990), 2000), (range(7, 99_999), 2000), (range(7, 99_999), 500)] {
             let terms = segments.terms(&counted, Timestamp(at));
-            let is_scanned = |number: &u64| {
-                terms.iter().any(|term| {
-                    matches!(term, CountTerm::Scanned(range) | CountTerm::Subtracted(range) if range.contains(&key(*number)))
-                })
-            };
+            let scanned = terms.iter().filter_map(|term| match term {
+                CountTerm::Scanned(range) | CountTerm::Subtracted(range) => Some(range),
+                CountTerm::Known(_) | CountTerm::Replaced(..) => None,
+            });
+            let is_scanned = |number: &u64| scanned.clone().any(|range| range.contains(&key(*number)));
             assert!((1..=2000).filter(is_scanned).count() as u64 <= 4 * SMALL_SEGMENT_KEYS, "{terms:?}");
             assert!(terms.len() as u64 <= (2000 / LARGE_SEGMENT_KEYS) + 4 * LARGE_SEGMENT_KEYS / SMALL_SEGMENT_KEYS);
         }

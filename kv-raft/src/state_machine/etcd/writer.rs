@@ -240,7 +240,7 @@ impl<'a> EtcdWriter<'a> {
         }
     }
 
-    /// Completes the edits of a command, and notes them in `changed` for the key index. Call it before `overlay` records them.
+    /// Completes the edits of a command, and notes them for the key index. Call it before `overlay` records them.
     pub(crate) fn number(
         &mut self,
         overlay: &Overlay<'a, '_>,
