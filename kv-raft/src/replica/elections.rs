@@ -30,8 +30,8 @@ use crate::clock::millis;
 use crate::timing::sync_allowance;
 use crate::types::Membership;
 
-/// An unfit replica campaigns after this many maximum election timeouts without a leader. A fit replica would have won
-/// long before.
+/// A replica that is unfit, or not the preferred one of a new group, campaigns after this many maximum election
+/// timeouts without a leader. Another replica would have won long before.
 const LEADERLESS_TIMEOUTS: u32 = 5;
 
 /// How long a follower excuses missing heartbeats on a congested link: the largest message at about 2 Mbit/s. The leader's
@@ -81,6 +81,12 @@ impl Replica {
     pub(super) fn delay_campaign(&self, delay: Duration) {
         self.candidacy.delayed_until.store(self.end_of(delay), Ordering::Release);
         self.set_elections();
+    }
+
+    /// Lets the preferred replica of a new group campaign first, although its node may be slow to create it. A vote for
+    /// that replica, or its first heartbeat, replaces the delay.
+    pub(super) fn await_first_leader(&self) {
+        self.delay_campaign(self.context.timing.election_max * LEADERLESS_TIMEOUTS);
     }
 
     fn end_of(&self, delay: Duration) -> u64 {

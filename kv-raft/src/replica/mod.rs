@@ -49,6 +49,7 @@ mod split;
 mod expiry;
 mod leases;
 mod retention;
+mod initial_group;
 mod key_index;
 
 mod membership;
@@ -66,7 +67,6 @@ mod errors;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -87,6 +87,7 @@ pub use self::checks::CheckOutcome;
 pub use self::completions::{ProposeResult, ProposeResults, ResultSlot};
 pub use self::context::{ContextParts, DiskSpace, ExpiredKey, RaftContext};
 pub use self::errors::{MembershipError, ProposeError, ReadError, StartError};
+pub use self::initial_group::InitialGroup;
 pub use self::locks::LockRelease;
 pub use self::pacing::PacedWrite;
 pub use self::reads::ReadMode;
@@ -111,7 +112,7 @@ use crate::log_store::{LogEngine, LogStore};
 use crate::pins::PinSet;
 use crate::state_machine::StateMachine;
 use crate::transport::{Network, Outbound, ReplicaAddress};
-use crate::types::{LeaderInfo, Member, ShardRaft};
+use crate::types::{LeaderInfo, ShardRaft};
 
 /// The parameters for starting a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,8 +129,8 @@ pub struct ReplicaSpec {
     pub retention: Duration,
     /// Whether the shard belongs to an etcd keyspace; used only when the replica is created.
     pub counts_revisions: bool,
-    /// Bootstraps the group with these voters if, and only if, the log is empty.
-    pub initialize: Option<BTreeMap<ReplicaId, NodeId>>,
+    /// Bootstraps the group if, and only if, the log is empty.
+    pub initialize: Option<InitialGroup>,
 }
 
 /// A running replica.
@@ -199,7 +200,13 @@ impl Replica {
         let (record, created) = open_data(&shared.data, &spec).await?;
         failpoint!("replica.data_opened");
         let is_new = created || (record.is_new_split_child() && !shared.log.shards().contains_key(&shard));
-        let store = open_log(&shared.log, &record).await?;
+        let mut store = open_log(&shared.log, &record).await?;
+        let mut first_leader = None;
+        let is_empty = record.applied.is_none() && store.bounds().last_log_id.is_none();
+        if let Some(group) = spec.initialize.filter(|group| is_empty && group.voters.contains_key(&replica)) {
+            group.write_to(&mut store).await?;
+            first_leader = Some(group.first_leader);
+        }
         let wait = Arc::new(shared.log.log_wait(shard)?);
         let data = shared.data.clone();
         let metrics = Arc::clone(&shared.metrics);
@@ -267,34 +274,19 @@ impl Replica {
             let _ = started.raft.shutdown().await;
             return Err(StartError::Running(shard));
         }
+        if first_leader.is_some_and(|leader| leader != replica) {
+            started.await_first_leader();
+        }
         started.set_elections();
         started.tasks.spawn_boxed(Arc::clone(&started).observe());
         started.tasks.spawn_boxed(Arc::clone(&started).take_checks(views));
         started.tasks.spawn_boxed(Arc::clone(&started).follow_quarantine());
-        if let Some(voters) = spec.initialize {
-            started.initialize(voters).await?;
-        }
-        if is_new && record.split_origin.is_some_and(|split_origin| split_origin.leader == replica) {
-            // The same split entry created the other replicas, and they campaign only after their election timeout.
+        if first_leader.or(record.split_origin.filter(|_| is_new).map(|origin| origin.leader)) == Some(replica) {
+            // The other replicas campaign only after their election timeout.
             let _ = started.raft.trigger().elect(false).await;
         }
         tracing::info!(%shard, %replica, is_new, "replica started");
         Ok(started)
-    }
-
-    /// Writes the initial membership. Does nothing if the log is not empty.
-    async fn initialize(&self, voters: BTreeMap<ReplicaId, NodeId>) -> Result<(), StartError> {
-        let members: BTreeMap<u64, Member> =
-            voters.into_iter().map(|(replica, node)| (replica.0, Member { node: node.0 })).collect();
-        match self.raft.initialize(members).await {
-            Ok(()) => tracing::info!(shard = %self.shard, "shard initialized"),
-            Err(openraft::errors::RaftError::APIError(openraft::errors::InitializeError::NotAllowed(_))) => {}
-            Err(error) => {
-                self.stop().await;
-                return Err(StartError::Consensus(error.to_string()));
-            }
-        }
-        Ok(())
     }
 
     /// The shard.

@@ -84,7 +84,7 @@ fn context_at((log, data): &(LogEngine, DataEngine), timing: &Timing, clock: Clo
 fn spec(replica: u64, voters: u64) -> ReplicaSpec {
     let voters: BTreeMap<_, _> = (1..=voters).map(|id| (ReplicaId(id), NodeId(id))).collect();
     let (shard, replica, range) = (ShardId(7), ReplicaId(replica), KeyRange::all());
-    let initialize = (!voters.is_empty()).then_some(voters);
+    let initialize = (!voters.is_empty()).then_some(super::InitialGroup { voters, first_leader: replica });
     let retention = Duration::ZERO;
     ReplicaSpec { shard, replica, range, range_epoch: 0, retention, counts_revisions: false, initialize }
 }

@@ -8,7 +8,7 @@ use crate::support::{self, Cluster, SHARD, awake, eventually, hibernating, put, 
 use bytes::Bytes;
 use kv_proto::ids::{NodeId, ReplicaId};
 use kv_raft::command::Reply;
-use kv_raft::replica::{MembershipError, ProposeError, ReadError, ReadMode};
+use kv_raft::replica::{InitialGroup, MembershipError, ProposeError, ReadError, ReadMode};
 use kv_raft::timing::Timing;
 use kv_tier::HANG_TIMEOUT;
 
@@ -29,6 +29,23 @@ async fn acknowledged_writes_survive_the_leader_and_reach_it_after_its_restart()
     cluster.restart(lost, ReplicaId(lost.0)).await;
     cluster.put("back", "3").await;
     cluster.converged().await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_group_elects_a_leader_without_its_preferred_replica_which_joins_later() {
+    let mut cluster = Cluster::empty(awake());
+    let voters = (1..=3).map(|id| (ReplicaId(id), NodeId(id))).collect();
+    let group = InitialGroup { voters, first_leader: ReplicaId(2) };
+    for id in [1, 3, 2] {
+        if id == 2 {
+            cluster.put("key", "value").await;
+        }
+        cluster.start_node(NodeId(id)).await;
+        cluster.start_member(SHARD, NodeId(id), ReplicaId(id), Some(group.clone())).await;
+    }
+    cluster.converged().await;
+    assert_eq!(cluster.get("key").await, Some(Bytes::from_static(b"value")));
     cluster.stop_all().await;
 }
 

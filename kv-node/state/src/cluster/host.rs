@@ -4,7 +4,7 @@
 //! Invariants:
 //! - a replica is destroyed only if a catalog newer than the one that assigned it no longer lists it. Views never go
 //!   back, even after a restart, and replica ids are never reused;
-//! - only a shard's preferred replica initializes its Raft group, and only while the catalog records no election;
+//! - a replica initializes its Raft group only while the catalog records no election, and so no change of its members;
 //! - reconciliations do not overlap.
 //!
 //! Not here: deciding where replicas belong (`controller`).
@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 
 use clocks::ClockVerdict;
 use leading::LeadershipBlockers;
-use reconcile::{HostStep, initial_voters, plan};
+use reconcile::{HostStep, initial_group, plan};
 
 /// Replicas created, destroyed or stopped at once: more than this only queue at the disk.
 const CONCURRENCY_MAX: usize = 16;
@@ -368,7 +368,7 @@ impl Host {
 
 /// Returns the parameters for reopening a stored replica.
 fn spec(view: &CatalogView, record: ReplicaRecord) -> ReplicaSpec {
-    let initialize = view.shard(record.shard).and_then(|info| initial_voters(info, record.replica));
+    let initialize = view.shard(record.shard).and_then(|info| initial_group(info));
     let ReplicaRecord { shard, replica, range, range_epoch, retention, counts_revisions, .. } = record;
     ReplicaSpec { shard, replica, range, range_epoch, retention, counts_revisions, initialize }
 }

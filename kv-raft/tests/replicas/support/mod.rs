@@ -20,7 +20,8 @@ use kv_raft::data_engine::{DataEngine, DataOptions};
 use kv_raft::log_store::{LogEngine, LogMetrics, LogOptions};
 use kv_raft::metrics::RaftMetrics;
 use kv_raft::replica::{
-    ContextParts, ProposeError, ProposeResult, ProposeResults, RaftContext, ReadMode, Replica, ReplicaSpec,
+    ContextParts, InitialGroup, ProposeError, ProposeResult, ProposeResults, RaftContext, ReadMode, Replica,
+    ReplicaSpec,
 };
 use kv_raft::timing::Timing;
 use kv_raft::transport::{Directory, KnownStarts, Registry, Transport, TransportConfig};
@@ -264,6 +265,17 @@ impl Cluster {
         node: NodeId,
         replica: ReplicaId,
         initialize: Option<BTreeMap<ReplicaId, NodeId>>,
+    ) -> Arc<Replica> {
+        let group = initialize.map(|voters| InitialGroup { voters, first_leader: replica });
+        self.start_member(shard, node, replica, group).await
+    }
+
+    pub async fn start_member(
+        &mut self,
+        shard: ShardId,
+        node: NodeId,
+        replica: ReplicaId,
+        initialize: Option<InitialGroup>,
     ) -> Arc<Replica> {
         let node = self.nodes.get_mut(&node).unwrap();
         let range = KeyRange::all();

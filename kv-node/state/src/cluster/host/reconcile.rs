@@ -10,7 +10,7 @@ use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::admin::v1::Keyspace;
 use kv_raft::data_engine::ReplicaRecord;
-use kv_raft::replica::ReplicaSpec;
+use kv_raft::replica::{InitialGroup, ReplicaSpec};
 
 /// One replica to create or destroy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub fn plan(
             range_epoch,
             retention: Duration::from_secs(retention),
             counts_revisions: view.keyspace_by_id(info.keyspace()).is_some_and(|keyspace| keyspace.etcd.is_some()),
-            initialize: initial_voters(info, replica),
+            initialize: initial_group(info),
         })
     });
     destroy.chain(create).collect()
@@ -70,14 +70,13 @@ fn first_range(info: &ShardInfo) -> (KeyRange, u64) {
     first.map_or_else(|| (info.range.clone(), info.descriptor.range_epoch), |first| (first, 0))
 }
 
-/// Returns the initial voters if this replica must initialize its Raft group; `None` for other replicas and existing
-/// groups.
+/// Returns the members of a shard's Raft group, until it has elected its first leader.
 #[must_use]
-pub fn initial_voters(info: &ShardInfo, replica: ReplicaId) -> Option<BTreeMap<ReplicaId, NodeId>> {
+pub fn initial_group(info: &ShardInfo) -> Option<InitialGroup> {
     let descriptor = &info.descriptor;
-    let begins = descriptor.creating && descriptor.preferred_leader_replica_id == replica.0;
     let voters = descriptor.replicas.iter().map(|voter| (ReplicaId(voter.replica_id), NodeId(voter.node_id)));
-    begins.then(|| voters.collect())
+    let first_leader = ReplicaId(descriptor.preferred_leader_replica_id);
+    descriptor.creating.then(|| InitialGroup { voters: voters.collect(), first_leader })
 }
 
 /// Whether the catalog knew the replica and has dropped it since.
@@ -130,11 +129,12 @@ mod tests {
     }
 
     #[test]
-    fn only_the_preferred_replica_bootstraps_a_group_and_only_during_creation() {
-        for (node, creating, begins) in [(2, true, true), (1, true, false), (2, false, false)] {
+    fn every_replica_bootstraps_the_same_group_and_only_during_creation() {
+        for (node, creating, begins) in [(2, true, true), (1, true, true), (2, false, false)] {
             let steps = plan(&view(&[(1, 1), (2, 2), (3, 3)], 4, creating), NodeId(node), &BTreeMap::new(), &[]);
             let [HostStep::Create(spec)] = steps.as_slice() else { unreachable!("{steps:?}") };
-            assert_eq!(spec.initialize.as_ref().map(BTreeMap::len), begins.then_some(3));
+            let group = spec.initialize.as_ref().map(|group| (group.voters.len(), group.first_leader));
+            assert_eq!(group, begins.then_some((3, ReplicaId(2))));
             assert_eq!(spec.range, KeyRange::new("a", "b").unwrap());
         }
     }

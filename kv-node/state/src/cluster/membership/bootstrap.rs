@@ -26,7 +26,7 @@ use kv_proto::keys;
 use kv_proto::pb::access::v1::SecurityMode;
 use kv_proto::pb::admin::v1::{Keyspace, Node, NodeState};
 use kv_proto::timestamp::Timestamp;
-use kv_raft::replica::{Replica, ReplicaSpec, StartError};
+use kv_raft::replica::{InitialGroup, Replica, ReplicaSpec, StartError};
 
 use crate::cluster::host::Host;
 
@@ -90,7 +90,10 @@ pub fn first_replica() -> ReplicaSpec {
         range_epoch: 0,
         retention: Duration::ZERO,
         counts_revisions: false,
-        initialize: Some(BTreeMap::from([(FIRST_REPLICA, FIRST_NODE)])),
+        initialize: Some(InitialGroup {
+            voters: BTreeMap::from([(FIRST_REPLICA, FIRST_NODE)]),
+            first_leader: FIRST_REPLICA,
+        }),
     }
 }
 
