@@ -66,6 +66,16 @@ async fn watches_that_resume_together_share_one_pass() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn watches_of_the_same_busy_key_on_one_stream_share_one_pass() {
+    let fixture = Fixture::new();
+    let value = "v".repeat(100 << 10);
+    (0..30).for_each(|_| fixture.state().write(&[("busy", &value)]));
+    resume(&fixture, &vec![of_key("busy", 2); 40]).await;
+    let events_read = fixture.state().events_read;
+    assert!(events_read < 100, "{events_read} events");
+}
+
+#[tokio::test(start_paused = true)]
 async fn watches_do_not_keep_reading_the_busy_keys_between_them() {
     let fixture = Fixture::new();
     let value = "v".repeat(100 << 10);

@@ -44,6 +44,9 @@ const SPLIT_COST_BYTES: usize = 256 << 10;
 
 const SPLIT_KEYS_MAX: usize = 64;
 
+/// After this time without a read, the split keys are from watches that have left or stalled.
+const SPLIT_KEYS_TTL: Duration = Duration::from_secs(1);
+
 /// The end of a key range, in key order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum RangeEnd<'a> {
@@ -161,6 +164,7 @@ pub(super) struct Backlog {
     /// Sorted. Watches share a read only if no split key is between their first keys.
     split_keys: Vec<Box<[u8]>>,
     reads: u64,
+    last_read: Option<Instant>,
     /// When the latest new watches are admitted.
     admission: Option<Instant>,
     /// Notified when there may be a new read to make.
@@ -176,7 +180,7 @@ impl Backlog {
             let next = self.admission.map_or(now, |last| now.max(last + ADMISSION_INTERVAL));
             if is_new { *self.admission.insert(next) } else { now }
         });
-        if self.entries.is_empty() {
+        if self.entries.is_empty() || self.last_read.is_some_and(|read| now >= read + SPLIT_KEYS_TTL) {
             self.split_keys.clear();
         }
         self.entries.insert(id, Entry { watch, admission, turn: self.reads });
@@ -201,6 +205,7 @@ impl Backlog {
             ready.clone().min_by_key(|entry| (entry.watch.start, entry.turn))?
         };
         self.reads += 1;
+        self.last_read = Some(now);
         let group = |watch: &Attachment| self.split_keys.partition_point(|key| **key <= *watch.spec.keys().key);
         let first_group = group(&first.watch);
         let revisions = first.watch.start..first.watch.start.saturating_add(PAGE_REVISIONS);

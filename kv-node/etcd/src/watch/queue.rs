@@ -74,6 +74,15 @@ impl Queue {
         self.wake.notify_one();
     }
 
+    /// Returns whether the last queued events are these, for another watch of the same keys.
+    fn ends_with(&self, events: &[Arc<EncodedEvent>]) -> bool {
+        let last = self.items.iter().rev().find_map(|item| match &item.content {
+            Content::Events(queued, _) => Some(queued),
+            Content::Detached(_) | Content::Rejected(_) => None,
+        });
+        last.is_some_and(|last| last.iter().map(Arc::as_ptr).eq(events.iter().map(Arc::as_ptr)))
+    }
+
     /// Adds a watch's events of one batch. Returns false if the queue is full, or if they cannot be charged.
     pub(super) fn try_push_events(
         &mut self,
@@ -84,7 +93,13 @@ impl Queue {
     ) -> bool {
         let bytes = memory(&events);
         let shared = batch_charge.filter(|_| bytes > QUEUE_BYTES_MAX).cloned();
-        let own_bytes = if shared.is_some() { QUEUE_BYTES_MAX + events.len() * REFERENCE_BYTES } else { bytes };
+        let own_bytes = if self.ends_with(&events) {
+            events.len() * REFERENCE_BYTES
+        } else if shared.is_some() {
+            QUEUE_BYTES_MAX + events.len() * REFERENCE_BYTES
+        } else {
+            bytes
+        };
         let fits = !self.is_full() && self.charge.try_resize(self.charge.bytes() + own_bytes);
         if fits {
             self.push(id, watch, Content::Events(events, shared));
