@@ -17,9 +17,10 @@ impl Replica {
         self.context.data.view(self.shard).ok().filter(ReadView::lacks_key_index)
     }
 
-    /// Starts to build the key index, unless it is complete or being built.
+    /// Starts to build the key index, unless it is complete or being built, or the disk is nearly full.
     pub(super) fn consider_key_index(&self) {
         if self.unindexed_view().is_some()
+            && self.has_disk_room()
             && !self.builds_key_index.swap(true, Ordering::AcqRel)
             && let Some(replica) = self.arc()
         {
@@ -27,10 +28,14 @@ impl Replica {
         }
     }
 
+    fn has_disk_room(&self) -> bool {
+        self.context.transport.has_room(self.context.transport.node())
+    }
+
     /// After a failure, the next poll continues.
     async fn build_key_index(self: Arc<Self>) {
         tracing::info!(shard = %self.shard, "building the key index of an etcd keyspace; lists are slow meanwhile");
-        while !self.stopping.is_cancelled() {
+        while !self.stopping.is_cancelled() && self.has_disk_room() {
             let Some(view) = self.unindexed_view() else {
                 tracing::info!(shard = %self.shard, "built the key index of an etcd keyspace");
                 break;
