@@ -158,6 +158,14 @@ impl TxnRequest {
         compares.map(|compare| Selection::new(&compare.key, &compare.range_end))
     }
 
+    /// Lists the deletions of more than one key, in any branch.
+    pub fn all_deleted_ranges(&self) -> impl Iterator<Item = Selection<'_>> {
+        self.all_operations().filter_map(|operation| {
+            let Request::RequestDeleteRange(delete) = operation else { return None };
+            Some(Selection::new(&delete.key, &delete.range_end)).filter(|keys| !keys.is_single())
+        })
+    }
+
     /// Returns the number of conditions and operations, in all branches.
     #[must_use]
     pub fn element_count(&self) -> usize {

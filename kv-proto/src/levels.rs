@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 24;
+pub const NEWEST: u32 = 25;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -149,7 +149,10 @@ pub const FAST_FAILOVER: u32 = 24;
 pub const BOUNDED_ADD: u32 = 24;
 
 /// The key index of an etcd keyspace is kept across restarts, and Raft snapshots carry it.
-pub const ETCD_KEY_INDEX: u32 = 24;
+pub const ETCD_KEY_INDEX: u32 = 25;
+
+/// One etcd request may delete any number of keys.
+pub const ETCD_LARGE_DELETIONS: u32 = 25;
 
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.

@@ -431,6 +431,7 @@ pub struct EncodedCommand {
     bytes: Bytes,
     keys: usize,
     patched_bytes: usize,
+    is_alone: bool,
 }
 
 impl EncodedCommand {
@@ -442,7 +443,13 @@ impl EncodedCommand {
             bytes: Bytes::from(bytes),
             keys: command.conditions.len() + command.operations.len(),
             patched_bytes: command.patched_bytes(),
+            is_alone: command.large_deletion_bytes().is_some(),
         }
+    }
+
+    /// Returns whether the command needs a log entry of its own.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.is_alone
     }
 
     /// Returns the number of conditions and operations, which approximates the number of keys.

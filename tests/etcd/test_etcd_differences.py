@@ -95,21 +95,19 @@ class Differences(unittest.TestCase):
             stream.send(create_request={"key": b"watched/%d" % number})
         self.expect([number for number in numbers if stream.receive().canceled], kv=[16_385], etcd=[])
 
-    def test_a_request_deletes_at_most_64_mebibytes(self) -> None:
+    def test_a_request_deletes_more_than_64_mebibytes_as_in_etcd(self) -> None:
         self.put_65_mebibytes()
-        self.expect(self.outcome("DeleteRange", **ALL_KEYS), kv=TOO_LARGE)
-        self.client.call("DeleteRange", key=b"00", range_end=b"63")
+        self.assertEqual(self.client.call("DeleteRange", **ALL_KEYS).deleted, 65)
 
     @long_tier("it writes 100,001 keys")
-    def test_a_request_compares_or_deletes_at_most_100000_keys(self) -> None:
+    def test_a_request_compares_at_most_100000_keys_and_deletes_more(self) -> None:
         puts = [put(b"%06d" % number) for number in range(100_001)]
         for start in range(0, len(puts), OPERATIONS_MAX):
             self.client.call("Txn", success=puts[start : start + OPERATIONS_MAX])
         self.expect(self.outcome("Txn", compare=[{**ALL_KEYS, "version": 1}]), kv=TOO_LARGE)
-        self.expect(self.outcome("DeleteRange", **ALL_KEYS), kv=TOO_LARGE)
-        self.client.call("DeleteRange", key=b"000000", range_end=b"100000")
+        self.assertEqual(self.client.call("DeleteRange", **ALL_KEYS).deleted, 100_001)
 
-    def test_a_lease_beyond_the_deletion_limit_ends_in_several_revisions(self) -> None:
+    def test_a_lease_with_more_than_64_mebibytes_ends_in_several_revisions(self) -> None:
         lease = self.client.call("LeaseGrant", TTL=HOUR).ID
         self.put_65_mebibytes(lease)
         revoked = self.client.call("LeaseRevoke", ID=lease).header.revision

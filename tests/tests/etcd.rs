@@ -3,6 +3,7 @@
 //! Not here: the comparison with etcd (`tests/etcd`); the guarantees under faults (`storms`).
 
 mod audit;
+mod deletions;
 mod history;
 mod leases;
 mod locks;

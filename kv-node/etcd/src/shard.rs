@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use kv_memory::{Account, Charge, Class, Owner};
 use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::limits::TIMEOUT_MS_MAX;
 use kv_proto::pb::etcd::etcdserverpb::ResponseHeader;
 use kv_proto::pb::etcd::mvccpb::KeyValue;
 use kv_proto::pb::etcd::shard::call::Kind;
@@ -22,6 +23,9 @@ use crate::node::{Caller, Identity, Node};
 
 /// The limit of one attempt, and of all attempts at a call if the client sets no deadline. It is etcd's default.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// The same for a large deletion, which takes seconds for each gibibyte.
+const LARGE_DELETION_TIMEOUT: Duration = Duration::from_millis(TIMEOUT_MS_MAX as u64);
 
 /// The election timeouts for which a client that requires a leader waits for one, as etcd's streams do.
 pub(crate) const LEADERLESS_ELECTIONS: u32 = 3;
@@ -41,15 +45,17 @@ pub(crate) struct RetryLimits {
 /// The attempts at one call.
 struct Attempts {
     deadline: Instant,
+    timeout_max: Duration,
     requires_leader: bool,
     first_failure: Option<Instant>,
     backoff: Duration,
 }
 
 impl Attempts {
-    fn new(limits: RetryLimits) -> Self {
+    fn new(limits: RetryLimits, timeout_max: Duration) -> Self {
         Self {
-            deadline: limits.deadline.unwrap_or_else(|| Instant::now() + CALL_TIMEOUT),
+            deadline: limits.deadline.unwrap_or_else(|| Instant::now() + timeout_max),
+            timeout_max,
             requires_leader: limits.requires_leader,
             first_failure: None,
             backoff: BACKOFF_MIN,
@@ -59,7 +65,7 @@ impl Attempts {
     /// Returns the timeout of the next attempt.
     fn timeout(&self) -> Result<Duration, Error> {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.as_millis() == 0 { Err(Error::TimedOut) } else { Ok(left.min(CALL_TIMEOUT)) }
+        if left.as_millis() == 0 { Err(Error::TimedOut) } else { Ok(left.min(self.timeout_max)) }
     }
 
     /// Returns the pause after an attempt that may be repeated safely, or the error that ends the call.
@@ -125,7 +131,7 @@ impl Shard {
         client: u32,
         limits: RetryLimits,
     ) -> Result<Self, Error> {
-        let mut attempts = Attempts::new(limits);
+        let mut attempts = Attempts::new(limits, CALL_TIMEOUT);
         loop {
             let mut found = node.identity();
             if matches!(found, Err(ServiceError::KeyspaceNotFound { .. })) {
@@ -208,7 +214,8 @@ impl Shard {
 
     async fn retry(&self, caller: Option<&dyn Caller>, call: &Call) -> Result<Reply, Error> {
         let is_idempotent = !call.is_write() || matches!(call.kind, Some(Kind::Renew(_)));
-        let mut attempts = Attempts::new(self.limits);
+        let timeout_max = if call.is_large_deletion { LARGE_DELETION_TIMEOUT } else { CALL_TIMEOUT };
+        let mut attempts = Attempts::new(self.limits, timeout_max);
         loop {
             let timeout = attempts.timeout()?;
             let result = match caller {

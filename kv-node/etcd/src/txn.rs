@@ -5,6 +5,7 @@
 //! `put b; range a..z; delete c` at revision 8, the range has `b` from revision 8, and all other keys from revision 7.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kv_memory::{Charge, Class};
@@ -17,7 +18,7 @@ use kv_proto::pb::etcd::etcdserverpb::{
 };
 use kv_proto::pb::etcd::mvccpb::KeyValue;
 use kv_proto::pb::etcd::shard::call::Kind;
-use kv_proto::pb::etcd::shard::{Call, OperationResult};
+use kv_proto::pb::etcd::shard::{Call, OperationResult, PageRequest, Refusal, Reply};
 
 use crate::error::Error;
 use crate::framing::frame;
@@ -26,6 +27,11 @@ use crate::range::RangeReader;
 use crate::range::collector::Collector;
 use crate::shard::{Shard, accepted, reply_bytes};
 use crate::validate;
+
+/// From this number of keys on, a large deletion is faster than an ordinary one.
+const LARGE_DELETION_KEYS_MIN: i64 = 4096;
+
+const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Serves Put or DeleteRange. Returns the encoded response.
 pub(crate) async fn single(
@@ -58,10 +64,14 @@ pub(crate) async fn run(
         && txn
             .all_operations()
             .all(|operation| matches!(operation, Request::RequestRange(range) if range.serializable));
-    let call = Call { serializable, ..Kind::Txn(txn.clone()).into() };
+    let mut call = Call { serializable, ..Kind::Txn(txn.clone()).into() };
     let mut reply;
     if call.is_write() {
-        reply = accepted(shard.call(caller, &call).await?)?;
+        reply = if txn.all_deleted_ranges().next().is_some() {
+            Box::pin(delete_ranges(shard, caller, &txn, &mut call)).await?
+        } else {
+            accepted(shard.call(caller, &call).await?)?
+        };
         if !charge.try_overdraw(reply_bytes(&reply)) {
             // A write cannot be repeated, but its results can be read again once there is memory for them.
             reply.results.iter_mut().for_each(|result| result.is_deferred |= result.found.take().is_some());
@@ -100,6 +110,25 @@ pub(crate) async fn run(
             Err(Error::TimedOut)
         }
     }
+}
+
+/// Makes the call for a transaction that deletes ranges. A large deletion does not keep the events in the order of their
+/// operations, so a transaction with several operations becomes one only if it must.
+async fn delete_ranges(shard: &Shard, caller: &dyn Caller, txn: &TxnRequest, call: &mut Call) -> Result<Reply, Error> {
+    if let [Request::RequestDeleteRange(delete)] = txn.all_operations().take(2).collect::<Vec<_>>()[..] {
+        let count = PageRequest { key: delete.key.clone(), range_end: delete.range_end.clone(), ..Default::default() };
+        // The count only chooses the faster way. If it fails, the deletion reports the cause.
+        let counted =
+            shard.node.follow_up(Call { serializable: true, ..Kind::Page(count).into() }, COUNT_TIMEOUT).await;
+        let page = counted.ok().and_then(|reply| reply.page);
+        call.is_large_deletion = page.is_some_and(|page| page.count >= LARGE_DELETION_KEYS_MIN);
+    }
+    let reply = shard.call(caller, call).await?;
+    if reply.refusal() != Refusal::TooLarge || call.is_large_deletion {
+        return accepted(reply);
+    }
+    call.is_large_deletion = true;
+    accepted(shard.call(caller, call).await?)
 }
 
 /// Follows the operations that the shard ran, in order.

@@ -60,6 +60,16 @@ pub enum EtcdOperation<'a> {
         /// Its commit timestamp.
         commit: Timestamp,
     },
+    /// Like `Call`, without a limit on the keys that its ranges delete, provided that it is alone in its log entry.
+    /// Requires [`kv_proto::levels::ETCD_LARGE_DELETIONS`].
+    LargeDeletion {
+        /// An encoded [`Call`].
+        encoded: &'a [u8],
+        /// The keyspace's generation in the leader's catalog.
+        generation: u64,
+        /// The free disk space for which a replica waits before it applies the call. It does not change the effect.
+        disk_bytes: u64,
+    },
 }
 
 /// The data that an etcd keyspace had when its size counters began.
@@ -81,6 +91,16 @@ impl EtcdOperation<'_> {
     #[must_use]
     pub fn command(self) -> EncodedCommand {
         EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations: vec![Operation::Etcd(self)] })
+    }
+}
+
+impl Command<'_> {
+    /// Returns the disk space that the command needs, if it is a large deletion.
+    pub(crate) fn large_deletion_bytes(&self) -> Option<u64> {
+        let [Operation::Etcd(EtcdOperation::LargeDeletion { disk_bytes, .. })] = self.operations[..] else {
+            return None;
+        };
+        Some(disk_bytes)
     }
 }
 

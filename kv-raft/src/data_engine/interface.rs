@@ -71,7 +71,13 @@ impl Store {
         self.scan_with(options, table, start, end)
     }
 
-    fn scan_with(&self, mut options: ReadOptions, table: Table, start: &[u8], end: Vec<u8>) -> RowCursor<'_> {
+    pub(super) fn scan_with(
+        &self,
+        mut options: ReadOptions,
+        table: Table,
+        start: &[u8],
+        end: Vec<u8>,
+    ) -> RowCursor<'_> {
         options.set_iterate_upper_bound(end);
         let mut rows = self.db().raw_iterator_cf_opt(self.table(table), options);
         rows.seek(start);

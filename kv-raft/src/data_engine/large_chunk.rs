@@ -16,6 +16,8 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::error::DataError;
+use super::etcd::large_deletion::{self, DeletedRange};
+use super::file_set::FileSet;
 use super::keys;
 use super::options::Table;
 use super::replica_state::{LocalReplicaState, Progress};
@@ -101,20 +103,29 @@ impl<'a> ChunkValues<'a> {
 }
 
 impl LocalReplicaState {
-    /// Writes the earlier chunks and then this one to RocksDB, durably. The caller holds the writer lock. Blocking.
+    /// Writes the earlier chunks and then this one to RocksDB, durably. If the chunk is a large deletion, it also deletes
+    /// the remaining keys of `ranges`. Returns the resulting progress. The caller holds the writer lock. Blocking.
     pub(crate) fn write_large_chunk(
         &self,
         store: &Store,
-        changed: ChunkWrites,
+        mut changed: ChunkWrites,
         values: &ChunkValues<'_>,
-        progress: &Arc<Progress>,
-    ) -> Result<(), DataError> {
+        ranges: &mut [DeletedRange],
+        mut progress: Progress,
+    ) -> Result<Arc<Progress>, DataError> {
         self.write_out(store)?;
+        let drains = self.write_buffer.exclude_drains();
+        let writing = store.rows().begin_write(&self.gate);
+        let mut files = FileSet::new(store)?;
+        if !ranges.is_empty() {
+            large_deletion::write(store, self, &writing, &mut files, &mut changed, ranges, &mut progress)?;
+        }
+        let progress = Arc::new(progress);
         // The deleted ranges need no tombstones, because each of their keys has one.
         let mut writes = BufferedWrites::default();
-        writes.add(changed, Arc::clone(progress));
+        writes.add(changed, Arc::clone(&progress));
         let latest = in_key_order(&writes.latest);
-        let mut run = SortedRun::begin(store, Arc::clone(progress), None)?;
+        let mut run = SortedRun::begin(store, files, Arc::clone(&progress), None)?;
         for row in &latest {
             let restored = row.row().map(|bytes| values.restore(store, row.key(), bytes)).transpose()?.flatten();
             run.replace(store, row.key(), restored.as_deref().or(row.row()))?;
@@ -128,8 +139,7 @@ impl LocalReplicaState {
         if let Some(checked) = writes.quarantined {
             run.defer(Table::Meta, keys::meta_quarantine(self.shard), Some(checked.to_be_bytes().to_vec()));
         }
-        let writing = store.rows().begin_write(&self.gate);
         latest.iter().for_each(|row| writing.update(row.key(), None));
-        self.add_run(store, run, &writes, &latest)
+        self.add_run(store, drains, run, &writes, &latest).map(|()| progress)
     }
 }

@@ -22,6 +22,7 @@ mod roster;
 mod error;
 mod etcd;
 mod expired;
+mod file_set;
 mod headers;
 mod interface;
 mod journal;
@@ -80,6 +81,7 @@ pub(crate) use self::copies::Copies;
 pub use self::error::{CreateError, DATA_ENGINE_FAILED, DataError, OpenError};
 pub(crate) use self::etcd::events::RevisionChanges;
 pub(crate) use self::etcd::key_index::IndexChange;
+pub(crate) use self::etcd::large_deletion::DeletedRange;
 pub(crate) use self::etcd::revisions::Revisions;
 pub(crate) use self::etcd::shard::{CallError, EtcdShard, usable_lease};
 pub use self::etcd::sizes::{HistoryTrim, StoreSize};
@@ -386,7 +388,7 @@ impl DataEngine {
     }
 
     /// Estimates the replica's size on disk, or returns 0 if it is not on this node. It excludes the expiry index,
-    /// which is sorted by time and shared between shards after a split.
+    /// which is sorted by time and shared between shards after a split, and the key index, for which no tenant pays.
     #[must_use]
     pub fn estimated_bytes(&self, shard: ShardId) -> u64 {
         let Ok(replica_state) = self.replica_state(shard) else { return 0 };
@@ -396,7 +398,7 @@ impl DataEngine {
             let bounds = part.bounds(&progress);
             bounds.iter().map(|(start, end)| store.bytes_between(part.table(), start, end)).sum()
         };
-        RowKind::ALL.into_iter().filter(|part| *part != RowKind::Expiries).map(size).sum()
+        RowKind::ALL.into_iter().filter(|part| !matches!(part, RowKind::Expiries | RowKind::KeyIndex)).map(size).sum()
     }
 
     /// Waits for the engine to fail and returns the reason. The process must then exit.

@@ -27,15 +27,14 @@ use bytes::Bytes;
 use kv_env::FileBoundaries;
 use kv_proto::ids::ShardId;
 use kv_proto::timestamp::Timestamp;
-use rocksdb::{Options, SstFileWriter};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::error::DataError;
 use super::etcd::key_index::KeyIndex;
-use super::options::{BLOB_BYTES_MIN, TABLE_FILE_BYTES, Table, external_file};
+use super::file_set::{FileSet, TableFile};
+use super::options::{BLOB_BYTES_MIN, TABLE_FILE_BYTES, Table};
 use super::replica_state::Progress;
 use super::scan_cursor::after;
-use super::scratch::ScratchDir;
 use super::store::Store;
 use super::write_buffer::{BufferedWrites, LatestRow};
 use super::{DataEngine, keys, rows};
@@ -117,20 +116,11 @@ impl DataEngine {
     }
 }
 
-self_cell::self_cell! {
-    /// An SST file that is being written, and will be synced.
-    struct OpenFile {
-        owner: Options,
-        #[covariant]
-        dependent: SstFileWriter,
-    }
-}
-
 /// The applied changes of one replica that are on their way into RocksDB as files.
 pub(super) struct SortedRun {
     /// The rows of the `latest` table.
-    file: OpenFile,
-    directory: ScratchDir,
+    file: TableFile,
+    files: FileSet,
     keys: RunKeys,
     /// The rows of the other tables. `None` deletes the row.
     pending: BTreeMap<Table, BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
@@ -163,7 +153,7 @@ impl SortedRun {
             }
             if run.is_none() {
                 let Ok(permit) = Arc::clone(&store.ingestion().permits).try_acquire_owned() else { return Ok(false) };
-                *run = Some(Self::begin(store, Arc::clone(progress), Some(permit))?);
+                *run = Some(Self::begin(store, FileSet::new(store)?, Arc::clone(progress), Some(permit))?);
                 store.note_load();
             }
             store.ingestion().load_ends.set(shard.0, &range.end);
@@ -174,23 +164,21 @@ impl SortedRun {
         run.append(store, rows, held_bytes_max(store)).map(|()| true)
     }
 
+    /// Begins a run that is ingested together with `files`, and whose rows replace theirs.
     pub(super) fn begin(
         store: &Store,
+        mut files: FileSet,
         progress: Arc<Progress>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Self, DataError> {
-        let directory = store.checked(ScratchDir::new(store, "run"))?;
-        let file = open_file(store, &directory, Table::Latest)?;
+        let file = files.open(store, Table::Latest, true)?;
         let keys = RunKeys::default();
-        Ok(Self { file, directory, keys, pending: BTreeMap::new(), pending_bytes: 0, progress, permit })
+        Ok(Self { file, files, keys, pending: BTreeMap::new(), pending_bytes: 0, progress, permit })
     }
 
     /// Appends a row of the `latest` table whose key may exist in RocksDB. `None` deletes the row.
     pub(super) fn replace(&mut self, store: &Store, key: &[u8], row: Option<&[u8]>) -> Result<(), DataError> {
-        store.checked(self.file.with_dependent_mut(|_, file| match row {
-            Some(row) => file.put(key, row),
-            None => file.delete(key),
-        }))?;
+        self.file.write(store, key, row)?;
         let copy = store.header_copy(row.unwrap_or_default())?;
         if copy.is_some() || store.large_header(key)?.is_some() {
             self.defer(Table::Headers, key.to_vec(), copy);
@@ -213,7 +201,7 @@ impl SortedRun {
         });
         let (written, held) = merged.split_at(last_written.map_or(0, |position| position + 1));
         for (key, row) in written.iter().filter_map(|row| Some((row.key(), row.row()?))) {
-            store.checked(self.file.with_dependent_mut(|_, file| file.put(key, row)))?;
+            self.file.write(store, key, Some(row))?;
             if let Some(copy) = store.header_copy(row)? {
                 self.defer(Table::Headers, key.to_vec(), Some(copy));
             }
@@ -260,29 +248,22 @@ impl SortedRun {
 
     /// Returns whether the file or the rows in memory are so large that the run must end.
     pub(super) fn is_full(&self, store: &Store) -> bool {
-        self.file.borrow_dependent().file_size() >= TABLE_FILE_BYTES
-            || self.pending_bytes >= store.write_buffer().drain_bytes() / 2
+        self.file.bytes() >= TABLE_FILE_BYTES || self.pending_bytes >= store.write_buffer().drain_bytes() / 2
     }
 
     /// Adds the run to RocksDB, durably. Blocking, for several disk syncs.
     pub(super) fn ingest(mut self, store: &Store, shard: ShardId) -> Result<(), DataError> {
         self.append(store, &[], 0)?;
         self.defer(Table::Meta, keys::meta_applied(shard), Some(rows::encode(&self.progress.applied_row())));
-        store.checked(self.file.with_dependent_mut(|_, file| file.finish()))?;
-        let mut files = vec![(Table::Latest, self.directory.file(Table::Latest as u32))];
+        self.file.finish(store)?;
         for (table, rows) in &self.pending {
-            store.checked(open_file(store, &self.directory, *table)?.with_dependent_mut(|_, file| {
-                rows.iter().try_for_each(|(key, row)| match row {
-                    Some(row) => file.put(key, row),
-                    None => file.delete(key),
-                })?;
-                file.finish()
-            }))?;
-            files.push((*table, self.directory.file(*table as u32)));
+            let mut file = self.files.open(store, *table, true)?;
+            rows.iter().try_for_each(|(key, row)| file.write(store, key, row.as_deref()))?;
+            file.finish(store)?;
         }
         store.flush()?;
         failpoint!("data.ingest");
-        store.ingest(&files)?;
+        store.ingest(self.files.paths())?;
         failpoint!("data.ingested");
         if self.permit.is_none() {
             return Ok(());
@@ -291,17 +272,9 @@ impl SortedRun {
         #[cfg(feature = "sim")]
         crate::simulated::count("ingested_files");
         store.ingestion().files.fetch_add(1, Ordering::Relaxed);
-        store.ingestion().bytes.fetch_add(self.file.borrow_dependent().file_size(), Ordering::Relaxed);
+        store.ingestion().bytes.fetch_add(self.file.bytes(), Ordering::Relaxed);
         Ok(())
     }
-}
-
-fn open_file(store: &Store, directory: &ScratchDir, table: Table) -> Result<OpenFile, DataError> {
-    let mut options = external_file(table, true);
-    options.set_env(store.environment().rocksdb());
-    let file = OpenFile::new(options, |options| SstFileWriter::create(options));
-    store.checked(file.borrow_dependent().open(directory.file(table as u32)))?;
-    Ok(file)
 }
 
 /// Returns the size of a run's reorder buffer. A run needs no write batch, so the runs share that part of the budget.

@@ -260,6 +260,10 @@ impl Store {
         &self.separation
     }
 
+    pub(super) fn is_in_memory(&self) -> bool {
+        self.dir == Path::new(MEMORY_DIR)
+    }
+
     pub(super) fn ingestion(&self) -> &Ingestion {
         &self.ingestion
     }
@@ -323,6 +327,16 @@ impl Store {
         #[cfg(feature = "sim")]
         assert!(self.caches_are_half_empty()?, "a cache may evict, which breaks replay: raise data_cache");
         Ok(())
+    }
+
+    /// Starts a flush in the background, so that the next one has less to wait for. The simulation could not replay that.
+    pub(super) fn begin_flush(&self) -> Result<(), DataError> {
+        if cfg!(feature = "sim") {
+            return Ok(());
+        }
+        let mut options = FlushOptions::default();
+        options.set_wait(false);
+        self.checked(self.db.flush_cfs_opt(&Table::ALL.map(|table| self.table(table)), &options))
     }
 
     /// Returns a sequence number of RocksDB up to which all writes are durable.

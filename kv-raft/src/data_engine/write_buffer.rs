@@ -23,7 +23,7 @@ use bytes::Bytes;
 use foldhash::quality::RandomState;
 use kv_proto::ids::{ClientId, ExtentId};
 use kv_proto::timestamp::Timestamp;
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use super::error::DataError;
 use super::etcd::key_index::IndexChange;
@@ -331,6 +331,11 @@ impl WriteBuffer {
         store.write_buffer().changed(before, rows.gathering.bytes);
     }
 
+    /// Takes the lock that serializes drains, for [`LocalReplicaState::add_run`]. Blocking.
+    pub(super) fn exclude_drains(&self) -> MutexGuard<'_, Option<SortedRun>> {
+        self.run.lock()
+    }
+
     /// Returns the batch to write. If the write fails, the engine fails and the batch stays readable.
     fn begin(&self) -> Option<Arc<BufferedWrites>> {
         let mut rows = self.rows.write();
@@ -373,11 +378,11 @@ impl LocalReplicaState {
     pub(super) fn add_run(
         &self,
         store: &Store,
+        mut run: MutexGuard<'_, Option<SortedRun>>,
         mut complete: SortedRun,
         writes: &BufferedWrites,
         latest: &[&LatestRow],
     ) -> Result<(), DataError> {
-        let mut run = self.write_buffer.run.lock();
         complete.defer_index(&self.key_index, writes, latest)?;
         let mut rows = self.write_buffer.rows.write();
         assert!(rows.is_empty(), "the buffer was drained under the writer lock");

@@ -274,12 +274,13 @@ impl Queue {
 
     /// Dequeues the next entry's commands, skipping cancelled ones, and returns them with their size.
     fn take(&mut self) -> (Vec<QueuedCommand>, usize) {
-        let mut taken = Vec::new();
+        let mut taken: Vec<QueuedCommand> = Vec::new();
         let mut bytes = 0;
         let commands_max = self.commands_max.unwrap_or(ENTRY_COMMANDS_MAX);
         while let Some(next) = self.waiting.front() {
             let full = bytes + next.command.expanded_bytes() > ENTRY_BYTES_TARGET || taken.len() >= commands_max;
-            if (full && !taken.is_empty()) || self.is_next_a_retry() {
+            let is_apart = |first: &QueuedCommand| full || first.command.is_alone() || next.command.is_alone();
+            if taken.first().is_some_and(is_apart) || self.is_next_a_retry() {
                 break;
             }
             let Some(next) = self.pop() else { break };
@@ -297,7 +298,7 @@ mod tests {
     use kv_proto::ids::{ClientId, Sequence};
 
     use super::*;
-    use crate::command::{Command, Operation, SessionTag};
+    use crate::command::{Command, EtcdOperation, Operation, SessionTag};
     use crate::replica::ProposeResults;
 
     fn waiting(bytes: usize, caller: Caller) -> QueuedCommand {
@@ -305,6 +306,19 @@ mod tests {
         let operations = vec![Operation::Put { key: b"k", value: &value }];
         let command = EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations });
         QueuedCommand { command, caller, since: Instant::now(), held_until: None }
+    }
+
+    #[test]
+    fn a_large_deletion_gets_an_entry_of_its_own() {
+        let (mut queue, answers) = (Queue::default(), ProposeResults::default());
+        for index in 0..5 {
+            let mut queued = waiting(10, answers.caller(0, None));
+            if index == 2 {
+                queued.command = EtcdOperation::LargeDeletion { encoded: &[], generation: 0, disk_bytes: 0 }.command();
+            }
+            queue.push(queued);
+        }
+        assert_eq!([(); 3].map(|()| queue.take().0.len()), [2, 1, 2]);
     }
 
     #[test]

@@ -22,10 +22,10 @@ use super::session::Sessions;
 use super::transactions::Transactions;
 use crate::admin_command::AdminCommand;
 use crate::blocking::off_async_threads;
-use crate::command::{Command, EtcdOperation, Expected, LEASED, Operation, Replies};
+use crate::command::{Command, EtcdOperation, Expected, LEASED, Operation, Replies, Reply};
 use crate::data_engine::{
-    ChunkChanges, ChunkValues, DataEngine, DataError, EtcdShard, LocalReplicaState, Progress, RowKind, Store, Table,
-    TransactionRecord, keys, rows,
+    ChunkChanges, ChunkValues, DataEngine, DataError, DeletedRange, EtcdShard, LocalReplicaState, Progress, RowKind,
+    Store, Table, TransactionRecord, keys, rows,
 };
 use crate::transaction::{Step, TransactionId};
 use crate::types::{Entry, LogId, StoredMembership};
@@ -66,6 +66,8 @@ pub(crate) struct Chunk<'a> {
     operations: usize,
     /// The etcd calls that [`Core::measure`] has decoded.
     pub(super) decoded_calls: Vec<DecodedCall<'a>>,
+    /// The disk space that its only command needs, if that is a large deletion.
+    pub(super) large_deletion_bytes: Option<u64>,
 }
 
 enum Content<'a> {
@@ -77,7 +79,7 @@ enum Content<'a> {
 
 impl<'a> Chunk<'a> {
     /// Decodes entries, which must be in log order. An undecodable entry is corruption, because it cannot have been
-    /// proposed.
+    /// proposed. A large deletion gets a chunk of its own, so the chunk may lack the last entries.
     pub(crate) fn decode(shard: ShardId, entries: impl Iterator<Item = &'a Entry>) -> Result<Self, DataError> {
         let mut chunk = Self::default();
         for entry in entries {
@@ -94,6 +96,12 @@ impl<'a> Chunk<'a> {
                 EntryPayload::Normal(batch) => {
                     let damaged = |error| DataError::Failed(format!("shard {shard}, entry {}: {error}", entry.log_id));
                     let (stamp, commands) = batch.decode().map_err(damaged)?;
+                    let large_deletion_bytes =
+                        if let [command] = &commands[..] { command.large_deletion_bytes() } else { None };
+                    if large_deletion_bytes.is_some() && !chunk.entries.is_empty() {
+                        break;
+                    }
+                    chunk.large_deletion_bytes = large_deletion_bytes;
                     chunk.operations += commands.iter().map(|command| command.operations.len()).sum::<usize>();
                     chunk.reads |= commands.iter().any(reads);
                     chunk.may_be_slow |= commands.iter().any(may_be_slow);
@@ -105,6 +113,9 @@ impl<'a> Chunk<'a> {
                 }
             };
             chunk.entries.push((entry.log_id, content));
+            if chunk.large_deletion_bytes.is_some() {
+                break;
+            }
         }
         Ok(chunk)
     }
@@ -328,6 +339,7 @@ impl Core {
             Overlay::new(&store, &replica_state, &areas, &mut self.sessions, &mut self.transactions, reads);
         *overlay.pins_mut() = std::mem::take(&mut progress.pins);
         let followed = replica_state.change_buffer.is_active().then(Vec::new);
+        let is_large_deletion = chunk.large_deletion_bytes.is_some();
         let mut applier = Applier {
             replica_state: &replica_state,
             arena: &arena,
@@ -335,11 +347,11 @@ impl Core {
             overlay,
             values: ChunkValues::new(&store, &replica_state),
             history: HistoryWriter::new(&store, &replica_state, &areas),
-            etcd: EtcdWriter::new(&progress, &arena, &chunk.decoded_calls, followed.is_some()),
+            etcd: EtcdWriter::new(&progress, &arena, &chunk.decoded_calls, followed.is_some(), is_large_deletion),
             progress,
             effects: Effects { followed, ..Effects::default() },
         };
-        let replies = chunk.apply_entries(&mut applier)?;
+        let mut replies = chunk.apply_entries(&mut applier)?;
         let Applier { mut overlay, values, etcd, mut progress, effects, .. } = applier;
         let Effects { mut changed, copies, followed, commits_staged, .. } = effects;
         progress.pins = std::mem::take(overlay.pins_mut());
@@ -350,17 +362,24 @@ impl Core {
         let first_expiry = changed.first_expiry;
         let leased = std::mem::take(&mut changed.leased);
         let last_commit = progress.last_commit;
-        let progress = Arc::new(progress);
-        let revisions = etcd.map(EtcdWriter::into_buffered).unwrap_or_default();
+        let (revisions, mut deleted_ranges) = etcd.map(EtcdWriter::into_results).unwrap_or_default();
         let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends, commits_staged, revisions));
         replica_state.raise_floor(progress.safepoint);
-        if values.is_large() {
-            off_async_threads(|| replica_state.write_large_chunk(&store, changed, &values, &progress))?;
+        let progress = if values.is_large() || !deleted_ranges.is_empty() {
+            let ranges = &mut deleted_ranges;
+            off_async_threads(|| replica_state.write_large_chunk(&store, changed, &values, ranges, progress))?
         } else {
+            let progress = Arc::new(progress);
             replica_state.write_buffer.add(&store, changed, Arc::clone(&progress));
-        }
+            progress
+        };
         replica_state.publish(progress);
-        if values.has_omitted() {
+        if !deleted_ranges.is_empty() {
+            add_deleted_keys(&mut replies, &deleted_ranges);
+            // The leader loads its leases again, and gives them time for the renewals that have waited.
+            replica_state.leased.forget();
+        }
+        if values.has_omitted() || !deleted_ranges.is_empty() {
             replica_state.change_buffer.restart(&replica_state.progress());
         } else if let Some(noted) = followed {
             replica_state.change_buffer.push(noted, last_commit);
@@ -389,6 +408,14 @@ impl Core {
             }
             store.flush_if_behind()
         })
+    }
+}
+
+/// Completes the reply to a large deletion, which is the only one of its chunk.
+fn add_deleted_keys(replies: &mut [Replies], ranges: &[DeletedRange]) {
+    let Some(Reply::Etcd { reply, .. }) = replies.first_mut().and_then(|replies| replies.0.first_mut()) else { return };
+    for range in ranges {
+        reply.results.get_mut(range.operation).into_iter().for_each(|result| result.changed += range.keys);
     }
 }
 

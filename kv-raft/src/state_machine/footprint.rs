@@ -29,6 +29,9 @@ use crate::transaction::{Step, TransactionId};
 /// Stands for the values of a range or of a lease: the most old versions that a chunk holds at once.
 const UNKNOWN_KEYS_BYTES: usize = COLLECTED_BYTES_MAX + VALUE_BYTES_MAX;
 
+/// Stands for the keys and index rows that a large deletion holds at once.
+const LARGE_DELETION_BYTES: usize = 16 << 20;
+
 /// The most etcd calls that a chunk keeps decoded. A decoded call can be many times as large as its encoding.
 pub(super) const DECODED_CALLS_MAX: usize = 512;
 
@@ -70,6 +73,9 @@ impl<'c, 's> Footprint<'c, 's> {
                 decoded.push(DecodedCall { encoded, call });
             }
             return Ok(bytes);
+        }
+        if command.large_deletion_bytes().is_some() {
+            return Ok(LARGE_DELETION_BYTES);
         }
         let mut bytes = 0;
         for condition in command.conditions.iter().chain(command.assumptions()) {

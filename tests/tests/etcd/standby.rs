@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use super::support::{
     LEASE, STORE, await_closed, check_raised, connect, create, deletion, fill, largest_value, one_node, prints, put,
-    range, run,
+    put_many, range, run,
 };
 
 const COPIED: [&str; 3] = ["/large", "/leased", "/small"];
@@ -165,6 +165,25 @@ async fn a_rollback_undoes_a_partial_transaction_and_raises_the_revisions() -> R
     check_raised(&connect(&standby, 1).await?, seen, &COPIED).await?;
     primary.finish().await?;
     standby.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_follows_a_deletion_of_several_journal_rows() -> Result<()> {
+    let (first, second) = tokio::try_join!(Cluster::start(one_node()), Cluster::start(one_node()))?;
+    let original = create(&first, "").await?;
+    put_many(&original, "/gone/", 101_000, 1, 0).await?;
+    let replicator = replicate(&first, &second, &[])?;
+    catch_up(&first, &second).await?;
+    let marker = pb::request_op::Request::RequestPut(put("/gone", 0));
+    let operations = [pb::request_op::Request::RequestDeleteRange(deletion("/gone/")), marker];
+    let success = operations.map(|request| pb::RequestOp { request: Some(request) }).into();
+    original.call(pb::TxnRequest { success, ..Default::default() }).await?;
+    catch_up(&first, &second).await?;
+    kvctl::stop(replicator).await?;
+    let left = switch_over(&first, &second).await?.call(pb::RangeRequest { limit: 1, ..range("/") }).await?;
+    ensure!(left.count == 1 && left.kvs[0].key == "/gone", "{left:?}");
+    first.finish().await?;
+    second.finish().await
 }
 
 async fn switch_over(primary: &Cluster, standby: &Cluster) -> Result<EtcdClient> {

@@ -88,6 +88,21 @@ pub(super) fn put(key: &'static str, lease: i64) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), value: "v".into(), lease, ..Default::default() }
 }
 
+/// Creates numbered keys under a prefix.
+pub(super) async fn put_many(etcd: &EtcdClient, prefix: &str, count: usize, bytes: usize, lease: i64) -> Result<()> {
+    let value = Bytes::from(vec![b'v'; bytes]);
+    let put = |number| {
+        let key = format!("{prefix}{number:06}").into();
+        let request = pb::PutRequest { key, value: value.clone(), lease, ..Default::default() };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(request)) }
+    };
+    for first in (0..count).step_by(128) {
+        let success = (first..count.min(first + 128)).map(put).collect();
+        etcd.call(pb::TxnRequest { success, ..Default::default() }).await?;
+    }
+    Ok(())
+}
+
 pub(super) fn watch_request(prefix: &'static str, start_revision: i64) -> pb::WatchCreateRequest {
     let range_end = range(prefix).range_end;
     pb::WatchCreateRequest { key: prefix.into(), range_end, start_revision, prev_kv: true, ..Default::default() }

@@ -79,13 +79,16 @@ pub(super) enum Read {
 }
 
 /// Reads the next revisions from `start` on. The batch covers none if the shard stays idle. Never waits for
-/// memory: `charge` covers all pages but the last.
+/// memory: `charge` covers all pages but the last. A revision is large above `whole_bytes_max`, or above its share of
+/// the account.
 pub(super) async fn read(
     shard: &Shard,
     request: EventsRequest,
     start: i64,
+    whole_bytes_max: usize,
     charge: &mut Charge,
 ) -> Result<Read, Error> {
+    let whole_bytes_max = whole_bytes_max.min(charge.account().capacity() / WHOLE_REVISION_DIVISOR);
     let position = EventPosition { revision: start, offset: 0, commit: 0 };
     let mut request = EventsRequest { start: Some(position), wait_ms: WAIT_MS, ..request };
     let mut events = Vec::new();
@@ -106,8 +109,7 @@ pub(super) async fn read(
             events.retain(|event| event.revision < next.revision);
             return Ok(Read::Events(Batch { events, next: next.revision.max(start), term }));
         }
-        if bytes > charge.account().capacity() / WHOLE_REVISION_DIVISOR || !charge.try_resize(bytes.max(charge.bytes()))
-        {
+        if bytes > whole_bytes_max || !charge.try_resize(bytes.max(charge.bytes())) {
             return Ok(Read::Large);
         }
         request.start = Some(next);

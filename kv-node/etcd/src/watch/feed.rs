@@ -29,6 +29,9 @@ use crate::shard::{BACKOFF_MAX, RetryLimits, Shard};
 /// the watch's reads.
 const RECENT_BYTES_MAX: usize = 4 << 20;
 
+/// The feed leaves a larger revision to the backlog, which reads only the keys that are watched.
+const REVISION_BYTES_MAX: usize = 4 << 20;
+
 /// The latest events are dropped after one to two such periods, so that quiet stores hold little memory.
 const RECENT_PERIOD: Duration = Duration::from_secs(5);
 
@@ -178,7 +181,7 @@ impl FeedTask {
             }
             self.state.lock().charge_recent(&mut recent);
             let mut charge = self.shard.charge(Class::Responses);
-            match read(&self.shard, request.clone(), start, &mut charge).await {
+            match read(&self.shard, request.clone(), start, REVISION_BYTES_MAX, &mut charge).await {
                 Ok(Read::Events(batch)) => self.state.lock().distribute(batch, charge),
                 Ok(Read::Compacted { current, .. }) => self.state.lock().skip_to(current + 1),
                 Ok(Read::Large) => self.state.lock().skip_to(start + 1),
@@ -209,21 +212,22 @@ impl FeedTask {
 
     async fn read_for_backlog(&self, planned: SharedRead) {
         let mut charge = self.shard.charge(Class::Responses);
-        let next_readable = match read(&self.shard, planned.request.clone(), planned.start, &mut charge).await {
-            Ok(Read::Events(batch)) => {
-                let page = SharedPage::new(planned, batch, charge);
-                let split_key = page.split_key();
-                let FeedState { backlog, queues, recent_start, .. } = &mut *self.state.lock();
-                backlog.distribute(&page, queues, *recent_start);
-                if let Some(key) = split_key {
-                    backlog.split_at(key);
+        let next_readable =
+            match read(&self.shard, planned.request.clone(), planned.start, usize::MAX, &mut charge).await {
+                Ok(Read::Events(batch)) => {
+                    let page = SharedPage::new(planned, batch, charge);
+                    let split_key = page.split_key();
+                    let FeedState { backlog, queues, recent_start, .. } = &mut *self.state.lock();
+                    backlog.distribute(&page, queues, *recent_start);
+                    if let Some(key) = split_key {
+                        backlog.split_at(key);
+                    }
+                    return;
                 }
-                return;
-            }
-            Ok(Read::Compacted { oldest, .. }) => oldest.max(planned.start + 1),
-            Ok(Read::Large) => planned.start + 1,
-            Err(_) => i64::MAX,
-        };
+                Ok(Read::Compacted { oldest, .. }) => oldest.max(planned.start + 1),
+                Ok(Read::Large) => planned.start + 1,
+                Err(_) => i64::MAX,
+            };
         let FeedState { backlog, queues, .. } = &mut *self.state.lock();
         backlog.reject(&planned, next_readable, queues);
     }

@@ -290,7 +290,7 @@ impl WatchStream {
         // The stream's queue holds memory too, and is not sent meanwhile.
         charge.allow_overdraft();
         loop {
-            let bytes = match read(&self.shard, spec.events_request(), start, &mut charge).await? {
+            let bytes = match read(&self.shard, spec.events_request(), start, usize::MAX, &mut charge).await? {
                 Read::Events(batch) if charge.try_overdraw(memory(&batch.events)) => {
                     self.behind.push_back((id, batch.next));
                     self.response_charges.push(charge);

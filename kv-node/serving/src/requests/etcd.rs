@@ -12,7 +12,7 @@ use kv_proto::etcd::{
     LEASE_SECONDS_MAX, Selection, TXN_DEPTH_MAX, TXN_ELEMENTS_MAX, VALUE_BYTES_MAX, WRITE_BYTES_MAX, is_hidden,
 };
 use kv_proto::key_range::KeyRange;
-use kv_proto::levels::{ETCD, ETCD_COPIES, ETCD_LEASE_PERMISSIONS};
+use kv_proto::levels::{ETCD, ETCD_COPIES, ETCD_LARGE_DELETIONS, ETCD_LEASE_PERMISSIONS};
 use kv_proto::pb::etcd::etcdserverpb::TxnRequest;
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request as TxnOperation;
 use kv_proto::pb::etcd::shard;
@@ -23,7 +23,7 @@ use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{Consistency, EtcdRequest, EtcdResponse, ReadOptions, ResponseHeader};
 use kv_proto::reserved_keys::ReservedKey;
 use kv_proto::timestamp::Timestamp;
-use kv_raft::command::EncodedCommand;
+use kv_raft::command::{EncodedCommand, EtcdOperation};
 use prost::Message as _;
 
 use super::{
@@ -31,6 +31,7 @@ use super::{
     Routed, Verb, Write, key_writes,
 };
 use crate::requests::local::Call;
+use crate::requests::reserve::check_large_deletion;
 use crate::requests::validate::{Violations, header_of};
 
 /// The most ranges of a transaction, each of which may be a long scan. It is what etcd allows without nesting.
@@ -43,6 +44,7 @@ static NO_CALL: shard::Call = shard::Call {
     own_leases_only: false,
     allows_unowned_leases: false,
     permitted_keys: None,
+    is_large_deletion: false,
 };
 
 static ANY_REPLICA: ReadOptions =
@@ -285,7 +287,14 @@ pub fn refuse_ttls(request: &Request) -> Result<(), ServiceError> {
 
 /// Encodes a write as a Raft command.
 pub(super) fn command(request: &EtcdRequest, call: &Call<'_>) -> Result<EncodedCommand, ServiceError> {
-    Ok(EncodedCommand::etcd(call_of(request), serving_generation(call)?))
+    let (own, generation) = (call_of(request), serving_generation(call)?);
+    if let shard::Call { kind: Some(CallKind::Txn(txn)), is_large_deletion: true, .. } = own
+        && call.shared.host.context().level() >= ETCD_LARGE_DELETIONS
+    {
+        let disk_bytes = check_large_deletion(call, txn)?;
+        return Ok(EtcdOperation::LargeDeletion { encoded: &own.encode_to_vec(), generation, disk_bytes }.command());
+    }
+    Ok(EncodedCommand::etcd(own, generation))
 }
 
 /// Returns the keyspace's generation in the newest local catalog. Fails while a restore or another cluster writes the

@@ -5,16 +5,23 @@
 //!
 //! Not here: measuring the disk (`node::disk`); compacting after deletions (`node::rewrites`).
 
+use kv_node_base::refusals::refused;
 use kv_node_state::admission::DiskUse;
+use kv_node_state::node::disk::node_space;
 use kv_proto::bookmark::{KEY, ROLLBACK_SUFFIX};
 use kv_proto::errors::ServiceError;
+use kv_proto::pb::etcd::etcdserverpb::TxnRequest;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{BatchWriteRequest, PutOperation};
+use kv_raft::blocking::off_async_threads;
 
 use super::copies::copied_values;
 use super::local::Call;
 use super::{header, header_mut, kind};
+
+/// A deletion may copy this much into the reserve. It is the limit of an ordinary etcd command.
+const RESERVE_COPIED_BYTES_MAX: u64 = 64 << 20;
 
 /// Sets `uses_disk_reserve` in a request that a client has sent, whatever the client put there.
 pub fn mark(request: &mut Request, may_manage: impl FnOnce() -> bool) {
@@ -45,6 +52,28 @@ pub fn check_disk_space(call: &Call<'_>, request: &Request) -> Result<(), Servic
     let admitted = call.shared.admission.admit_write(|| disk_use(call, request));
     admitted.or_else(|refused| if call.shared.is_handing_over(call.replica) { Ok(()) } else { Err(refused) })?;
     call.shared.check_commits(call.shard)
+}
+
+/// Refuses a large deletion whose old versions do not fit on this node. Returns the free space that a replica needs.
+pub(super) fn check_large_deletion(call: &Call<'_>, txn: &TxnRequest) -> Result<u64, ServiceError> {
+    let shared = call.shared;
+    let (copied, space) =
+        off_async_threads(|| (shared.host.context().data().deleted_bytes(call.shard.id(), txn), node_space(shared)));
+    if copied <= RESERVE_COPIED_BYTES_MAX {
+        return Ok(0);
+    }
+    // The copies are compressed less than most stored values.
+    let needed = 2 * copied + shared.disk_free_min();
+    match space {
+        Ok(space) if space.free < needed => Err(refused(format!(
+            "the deleted values stay in the history until the retention has passed, which needs {} MiB of free disk \
+             space, and node {} has {} MiB: delete smaller ranges, or grow the disk",
+            needed >> 20,
+            shared.node(),
+            space.free >> 20
+        ))),
+        Ok(_) | Err(_) => Ok(2 * copied),
+    }
 }
 
 fn disk_use(call: &Call<'_>, request: &Request) -> DiskUse {

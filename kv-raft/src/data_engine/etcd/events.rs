@@ -25,8 +25,14 @@ use crate::data_engine::{DataError, Table, keys};
 /// A page ends once its events reach this size. Each page of a large revision reads its whole journal row.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// A page ends after this many changes, selected or not.
-const SCANNED_CHANGES_MAX: usize = 8192;
+/// A page ends after this many selected changes or journal rows.
+const SELECTED_CHANGES_MAX: usize = 8192;
+
+/// Passing this many keys that are not selected costs about as much as one selected change.
+const PASSED_KEYS_PER_CHANGE: usize = 16;
+
+/// The bits of an offset that count within a journal row. The others count the slices of a large deletion.
+const ROW_OFFSET_BITS: u32 = 32;
 
 /// The most revisions that a page takes from the change buffer, under its lock.
 const BUFFERED_REVISIONS_MAX: usize = 1024;
@@ -53,6 +59,7 @@ struct PageBuilder<'a> {
     events: Vec<Event>,
     next: EventPosition,
     bytes: usize,
+    /// The work so far, in passed keys.
     scanned: usize,
 }
 
@@ -66,7 +73,7 @@ impl<'a> PageBuilder<'a> {
     }
 
     fn is_full(&self) -> bool {
-        self.bytes >= PAGE_BYTES || self.scanned >= SCANNED_CHANGES_MAX
+        self.bytes >= PAGE_BYTES || self.scanned >= SELECTED_CHANGES_MAX * PASSED_KEYS_PER_CHANGE
     }
 
     /// Moves to the start of a revision, unless the page is there or further.
@@ -80,11 +87,17 @@ impl<'a> PageBuilder<'a> {
         usize::try_from(self.next.offset).unwrap_or(usize::MAX)
     }
 
+    /// Returns the number of the revision's journal rows that the page has passed.
+    fn slice(&self) -> u64 {
+        self.next.offset >> ROW_OFFSET_BITS
+    }
+
     /// Moves past the change of an encoded key, and returns whether the request selects it.
     fn visit(&mut self, key: &[u8]) -> bool {
         self.next.offset += 1;
-        self.scanned += 1;
-        Selection::new(&self.request.key, &self.request.range_end).contains(self.shard.decode(key))
+        let is_selected = Selection::new(&self.request.key, &self.request.range_end).contains(self.shard.decode(key));
+        self.scanned += if is_selected { PASSED_KEYS_PER_CHANGE } else { 1 };
+        is_selected
     }
 
     /// Returns whether events of the current revision get `prev_kv`, which belongs to the revision before.
@@ -150,15 +163,19 @@ impl ReadView {
         let shard = page.shard;
         let snapshot = self.snapshot()?;
         let mut journal = JournalCursor::new(self, &snapshot);
-        journal.seek(Timestamp(page.next.commit));
-        if journal.row()?.is_none_or(|row| row.revision != page.next.revision) {
-            journal.seek_revision(page.next.revision)?;
+        let first_slice = page.slice();
+        journal.seek(Timestamp(page.next.commit.saturating_add(first_slice)));
+        if page.next.commit == 0 || journal.row()?.is_none_or(|row| row.revision != page.next.revision) {
+            let commit = journal.seek_revision(page.next.revision)?;
+            commit.into_iter().for_each(|commit| journal.seek(Timestamp(commit.0.saturating_add(first_slice))));
         }
-        while let Some(JournalRow { commit, revision, keys, .. }) = journal.row()? {
+        while let Some(JournalRow { commit: position, revision, keys, .. }) = journal.row()? {
             self.check_cancelled()?;
             page.advance_to(revision);
+            let commit = Timestamp(position.0.saturating_sub(page.slice()));
             page.next.commit = commit.0;
-            for key in read_changed_keys(keys)?.into_iter().filter(|key| shard.is_visible(key)).skip(page.offset()) {
+            let passed = page.offset() & ((1 << ROW_OFFSET_BITS) - 1);
+            for key in read_changed_keys(keys)?.into_iter().filter(|key| shard.is_visible(key)).skip(passed) {
                 if page.is_full() {
                     return Ok(());
                 }
@@ -167,13 +184,18 @@ impl ReadView {
                     page.add(&Bytes::copy_from_slice(key), version, previous);
                 }
             }
-            page.advance_to(revision + 1);
+            journal.advance();
+            let is_next_slice = |row: JournalRow<'_>| row.revision == revision && row.commit == position.next();
+            if page.next.revision == revision && journal.row()?.is_some_and(is_next_slice) {
+                page.next.offset = (page.slice() + 1) << ROW_OFFSET_BITS;
+            } else {
+                page.advance_to(revision + 1);
+            }
             // Rows with only hidden keys are work too.
-            page.scanned += 1;
+            page.scanned += PASSED_KEYS_PER_CHANGE;
             if page.is_full() {
                 return Ok(());
             }
-            journal.advance();
         }
         page.advance_to(shard.revisions.current + 1);
         Ok(())

@@ -144,6 +144,14 @@ impl KeyIndex {
         Ok(rows)
     }
 
+    /// Counts the deletion of a key whose index rows the caller writes, atomically with those of the next
+    /// [`KeyIndex::record`].
+    pub(super) fn count_deletion(&self, key: &[u8], commit: Timestamp) {
+        if let Some(state) = self.state.lock().as_mut().filter(|state| state.counts(key)) {
+            state.segments.remove_key(key, commit);
+        }
+    }
+
     /// Splits and merges segments. RocksDB must have all recorded rows.
     pub(in crate::data_engine) fn rebalance(&self, store: &Store) -> Result<(), DataError> {
         self.state.lock().as_mut().map_or(Ok(()), |state| state.rebalance(store))
@@ -204,6 +212,9 @@ impl IndexState {
             while keys.advance()? {
                 if pieces.is_full() {
                     pieces.begin_next(keys.key()?);
+                    if pieces.postpone_rest() {
+                        break;
+                    }
                 }
                 pieces.add(keys.version.is_some().into(), 1);
             }

@@ -10,6 +10,7 @@ mod leases;
 mod snapshot;
 mod pages;
 mod index_reads;
+pub(super) mod large_deletion;
 pub(super) mod key_index;
 mod index_rows;
 mod segments;

@@ -33,6 +33,10 @@ const _: () = assert!(LARGE_SEGMENT_KEYS >= 8 * SMALL_SEGMENT_KEYS);
 /// A count scans at most this many small segments beyond the end of its range.
 const SUBTRACTED_SEGMENTS_MAX: usize = 8;
 
+/// A split passes this many deleted keys, and leaves the rest of its segment to the next drain. A merged segment may have
+/// millions of them, until RocksDB compacts the index.
+const SPLIT_DELETED_KEYS_MAX: u64 = 32 * SMALL_SEGMENT_KEYS;
+
 /// A level of the skip list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Level {
@@ -80,6 +84,9 @@ pub(super) struct Pieces {
     usual_keys: u64,
     finished: Vec<(Bytes, Segment)>,
     last: (Bytes, Segment),
+    deleted_keys: u64,
+    /// Whether the last piece has not been scanned.
+    is_postponed: bool,
 }
 
 impl Pieces {
@@ -95,12 +102,22 @@ impl Pieces {
     pub(super) fn add(&mut self, live_keys: u64, indexed_keys: u64) {
         self.last.1.live_keys += live_keys;
         self.last.1.indexed_keys += indexed_keys;
+        self.deleted_keys += indexed_keys.saturating_sub(live_keys);
     }
 
-    /// Returns the pieces. A small remainder joins the piece before it.
-    fn finish(mut self) -> Vec<(Bytes, Segment)> {
+    /// Returns whether the scan must end before the piece that has just begun.
+    pub(super) fn postpone_rest(&mut self) -> bool {
+        self.is_postponed = self.deleted_keys >= SPLIT_DELETED_KEYS_MAX;
+        self.is_postponed
+    }
+
+    /// Returns the pieces of a segment with this many keys. A small remainder joins the piece before it.
+    fn finish(mut self, live_keys: u64) -> Vec<(Bytes, Segment)> {
         let remainder = self.last.1;
-        if remainder.indexed_keys < self.usual_keys / 2
+        if self.is_postponed {
+            let scanned: u64 = self.finished.iter().map(|(_, piece)| piece.live_keys).sum();
+            self.add(live_keys.saturating_sub(scanned), 2 * self.usual_keys + 1);
+        } else if remainder.indexed_keys < self.usual_keys / 2
             && let Some(previous) = self.finished.pop()
         {
             self.last = previous;
@@ -158,11 +175,13 @@ impl Partition {
         let start = self.overfull.pop_first()?;
         let next = self.by_start.range::<[u8], _>((Excluded(start.as_ref()), Unbounded)).next();
         let range = KeyRange::new(start.clone(), next.map(|(next, _)| next.clone()).unwrap_or_default())?;
-        Some((range, Pieces { usual_keys: self.usual_keys, finished: Vec::new(), last: (start, Segment::default()) }))
+        let (usual_keys, last) = (self.usual_keys, (start, Segment::default()));
+        Some((range, Pieces { usual_keys, finished: Vec::new(), last, deleted_keys: 0, is_postponed: false }))
     }
 
-    fn split(&mut self, pieces: Pieces, at: Timestamp) {
-        let pieces = pieces.finish();
+    fn split(&mut self, start: &Bytes, pieces: Pieces, at: Timestamp) {
+        self.overfull.extend(pieces.is_postponed.then(|| pieces.last.0.clone()));
+        let pieces = pieces.finish(self.by_start.get(start).map_or(0, |segment| segment.live_keys));
         let total: u64 = pieces.iter().map(|(_, piece)| piece.live_keys).sum();
         let mut pieces = pieces.into_iter();
         if let Some((start, first)) = pieces.next() {
@@ -194,6 +213,7 @@ impl Partition {
             }
         }
         self.by_start = kept.into_iter().collect();
+        self.overfull.retain(|start| self.by_start.contains_key(start));
     }
 
     fn term(&self, start: &Bytes, segment: &Segment, at: Timestamp) -> CountTerm {
@@ -280,8 +300,12 @@ impl Segments {
         mut scan: impl FnMut(KeyRange, &mut Pieces) -> Result<(), E>,
     ) -> Result<(), E> {
         while let Some((range, mut pieces)) = self.small.next_overfull() {
-            scan(range, &mut pieces)?;
-            self.small.split(pieces, at);
+            scan(range.clone(), &mut pieces)?;
+            let is_postponed = pieces.is_postponed;
+            self.small.split(range.start(), pieces, at);
+            if is_postponed {
+                break;
+            }
         }
         while let Some((range, mut pieces)) = self.large.next_overfull() {
             for (start, small) in self.small.starting_in(&range).filter(|(start, _)| range.contains(start)) {
@@ -290,12 +314,12 @@ impl Segments {
                 }
                 pieces.add(small.live_keys, small.indexed_keys);
             }
-            self.large.split(pieces, at);
+            self.large.split(range.start(), pieces, at);
         }
         Ok(())
     }
 
-    /// Merges the segments that deletions have left small. Call it after [`Segments::split`].
+    /// Merges the segments that deletions have left small.
     pub(super) fn merge(&mut self, safepoint: Timestamp) {
         self.large.merge(safepoint, |_| false);
         self.small.merge(safepoint, |start| self.large.by_start.contains_key(start));
@@ -370,6 +394,33 @@ mod tests {
             assert!((1..=2000).filter(is_scanned).count() as u64 <= 4 * SMALL_SEGMENT_KEYS, "{terms:?}");
             assert!(terms.len() as u64 <= (2000 / LARGE_SEGMENT_KEYS) + 4 * LARGE_SEGMENT_KEYS / SMALL_SEGMENT_KEYS);
         }
+    }
+
+    #[test]
+    fn a_split_passes_a_bounded_number_of_deleted_keys_and_keeps_the_count() {
+        let mut segments = Segments::new(BTreeMap::new(), BTreeMap::new());
+        let is_live = |number: u64| number.is_multiple_of(100);
+        (0..1000).filter(|number| is_live(*number)).for_each(|number| segments.add_key(&key(number), Timestamp(1)));
+        for drain in 2..20 {
+            let mut scanned = 0;
+            let scan = |range: KeyRange, pieces: &mut Pieces| {
+                for number in (0..1000).filter(|number| range.contains(&key(*number))) {
+                    if pieces.is_full() {
+                        pieces.begin_next(key(number));
+                        if pieces.postpone_rest() {
+                            break;
+                        }
+                    }
+                    pieces.add(is_live(number).into(), 1);
+                    scanned += 1;
+                }
+                Ok::<(), Infallible>(())
+            };
+            segments.split(Timestamp(drain), scan).unwrap();
+            assert!(scanned <= 2 * SPLIT_DELETED_KEYS_MAX);
+            assert_eq!(segments.small.by_start.values().map(|segment| segment.live_keys).sum::<u64>(), 10);
+        }
+        assert_eq!(segments.small.by_start.len() as u64, 1000 / SMALL_SEGMENT_KEYS);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Converts between revisions and commit timestamps by searching the journal.
 //!
 //! Each journal row holds the revision after its command. A command that changes only hidden keys repeats the previous
-//! revision, so the commit of a revision is its first row.
+//! revision, and so do the slices of a large deletion. The commit of a revision is therefore its first row.
 
 use kv_proto::timestamp::Timestamp;
 use rocksdb::{DBRawIterator, ReadOptions, Snapshot};

@@ -66,7 +66,9 @@ impl ReadView {
             Some(Kind::Txn(txn)) => {
                 let work = &mut Work::default();
                 let returnable_bytes = &mut { RETURNED_BYTES };
-                (reply, _) = Evaluator { state: self, shard, call, work, returnable_bytes }.evaluate(txn)?;
+                let is_large_deletion = false;
+                (reply, _) =
+                    Evaluator { state: self, shard, call, work, returnable_bytes, is_large_deletion }.evaluate(txn)?;
             }
             Some(Kind::Status(_) | Kind::Compact(_) | Kind::Grant(_) | Kind::Revoke(_) | Kind::Renew(_)) | None => {}
         }

@@ -3,7 +3,8 @@
 //! It first chooses all branches, then checks the chosen operations, and then collects their changes. It reads no range
 //! for the response: the frontend does that afterwards, so that applying is never delayed by a large read.
 //!
-//! Invariants: a refused transaction changes nothing; no key changes twice; the work is bounded.
+//! Invariants: a refused transaction changes nothing; no key changes twice; the work is bounded. Of each range of a
+//! large deletion, it deletes only the first key, which gives the transaction its revision.
 //!
 //! Not here: validating the request (kv-node, `requests::etcd`); assigning the revision (`numbering`).
 
@@ -20,7 +21,7 @@ use kv_proto::pb::etcd::shard::{Call, OperationResult, Refusal, Reply};
 
 use crate::command::Versioned;
 use crate::data_engine::rows::VersionHeader;
-use crate::data_engine::{CallError, EtcdShard, RowHeader, usable_lease};
+use crate::data_engine::{CallError, DeletedRange, EtcdShard, RowHeader, usable_lease};
 
 /// A command may visit this many keys in order to compare or delete them, with keys and values of this size.
 const WORK_KEYS_MAX: usize = 100_000;
@@ -84,12 +85,39 @@ pub(super) struct TxnChanges {
     pub(super) deleted: BTreeMap<Bytes, VersionHeader>,
     /// The keys whose puts keep the value. Their changes have an empty one.
     pub(super) unchanged_values: BTreeSet<Bytes>,
+    /// The ranges of a large deletion. They are disjoint.
+    pub(super) deleted_ranges: Vec<DeletedRange>,
     put: BTreeSet<Bytes>,
 }
 
 impl TxnChanges {
     fn contains(&self, key: &Bytes) -> bool {
-        self.put.contains(key) || self.deleted.contains_key(key)
+        self.put.contains(key) || self.is_deleted(key)
+    }
+
+    fn is_deleted(&self, key: &[u8]) -> bool {
+        self.deleted.contains_key(key) || self.deleted_ranges.iter().any(|deleted| deleted.range.contains(key))
+    }
+
+    /// Deletes a key. Returns false if an earlier operation has done so.
+    fn delete(&mut self, key: &[u8], header: VersionHeader) -> bool {
+        let is_new = !self.is_deleted(key);
+        if is_new {
+            let key = Bytes::copy_from_slice(key);
+            self.deleted.insert(key.clone(), header);
+            self.in_order.push(KeyChange::Delete { key });
+        }
+        is_new
+    }
+
+    /// Returns the parts of a range that no deleted range covers.
+    fn remainder(&self, range: KeyRange) -> Vec<KeyRange> {
+        self.deleted_ranges.iter().fold(vec![range], |parts, DeletedRange { range: gone, .. }| {
+            let before = KeyRange::new(Bytes::new(), gone.start().clone()).filter(|_| !gone.start().is_empty());
+            let after = KeyRange::new(gone.end().clone(), Bytes::new()).filter(|_| !gone.end().is_empty());
+            let sides = [before, after];
+            parts.iter().flat_map(|part| sides.iter().flatten().filter_map(|side| part.intersection(side))).collect()
+        })
     }
 }
 
@@ -101,6 +129,7 @@ pub(super) struct Evaluator<'e> {
     pub(super) work: &'e mut Work,
     /// The size of the values that may still be returned. At 0, results are deferred.
     pub(super) returnable_bytes: &'e mut usize,
+    pub(super) is_large_deletion: bool,
 }
 
 impl Evaluator<'_> {
@@ -111,10 +140,11 @@ impl Evaluator<'_> {
         chosen.iter().try_for_each(|operation| self.check(operation))?;
         let mut changes = TxnChanges::default();
         for operation in chosen {
+            let index = reply.results.len();
             reply.results.push(match operation {
                 Request::RequestRange(range) => self.range(range, &changes)?,
                 Request::RequestPut(put) => self.put(put, &mut changes)?,
-                Request::RequestDeleteRange(delete) => self.delete(delete, &mut changes)?,
+                Request::RequestDeleteRange(delete) => self.delete(delete, index, &mut changes)?,
                 Request::RequestTxn(_) => continue,
             });
         }
@@ -200,22 +230,36 @@ impl Evaluator<'_> {
         if put.prev_kv { self.returning(Selection::new(&put.key, &[]), 1) } else { Ok(counting(1)) }
     }
 
-    fn delete(&mut self, delete: &DeleteRangeRequest, changes: &mut TxnChanges) -> Result<OperationResult, CallError> {
+    /// `index` is the position of the operation's result.
+    fn delete(
+        &mut self,
+        delete: &DeleteRangeRequest,
+        index: usize,
+        changes: &mut TxnChanges,
+    ) -> Result<OperationResult, CallError> {
         let selection = Selection::new(&delete.key, &delete.range_end);
         let next_put = changes.put.range(self.shard.encode(&delete.key)..).next();
         if next_put.is_some_and(|key| selection.contains(self.shard.decode(key))) {
             return Err(Refusal::DuplicateKey.into());
         }
         let mut deleted = 0;
-        self.visit_selected(selection, |key, header, work| {
-            work.add(key.len() + header.value_bytes)?;
-            let key = Bytes::copy_from_slice(key);
-            if changes.deleted.insert(key.clone(), header.stamp).is_none() {
-                changes.in_order.push(KeyChange::Delete { key });
-                deleted += 1;
+        if self.is_large_deletion && !selection.is_single() {
+            for range in self.shard.encode_range(selection).map(|range| changes.remainder(range)).unwrap_or_default() {
+                let mut has_keys = false;
+                self.state.walk(&range, &mut |key, header| {
+                    has_keys = self.shard.is_visible(key) && changes.delete(key, header.stamp);
+                    Ok(has_keys)
+                })?;
+                changes.deleted_ranges.extend(has_keys.then_some(DeletedRange { range, operation: index, keys: 0 }));
+                deleted += i64::from(has_keys);
             }
-            Ok(false)
-        })?;
+        } else {
+            self.visit_selected(selection, |key, header, work| {
+                work.add(key.len() + header.value_bytes)?;
+                deleted += i64::from(changes.delete(key, header.stamp));
+                Ok(false)
+            })?;
+        }
         if delete.prev_kv && deleted > 0 { self.returning(selection, deleted) } else { Ok(counting(deleted)) }
     }
 

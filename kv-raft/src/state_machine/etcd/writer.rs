@@ -22,8 +22,8 @@ use super::{lease_end, numbering};
 use crate::command::{Command, EtcdOperation, Expiry, LEASED, Operation, Reply, Versioned};
 use crate::data_engine::rows::{VersionHeader, damaged};
 use crate::data_engine::{
-    CallError, ChunkWrites, DataError, EtcdShard, LatestRow, Progress, RevisionChanges, Revisions, RowValue,
-    usable_lease,
+    CallError, ChunkWrites, DataError, DeletedRange, EtcdShard, LatestRow, Progress, RevisionChanges, Revisions,
+    RowValue, usable_lease,
 };
 use crate::state_machine::decide::{Edit, View as _};
 use crate::state_machine::overlay::Overlay;
@@ -61,6 +61,9 @@ pub(crate) struct EtcdWriter<'a> {
     replaced: Vec<Option<Versioned>>,
     bufferable_bytes: usize,
     buffered: Vec<RevisionChanges>,
+    /// Whether the chunk consists of one large deletion, and the ranges that remain to be deleted for it.
+    is_large_deletion: bool,
+    deleted_ranges: Vec<DeletedRange>,
 }
 
 impl<'a> EtcdWriter<'a> {
@@ -70,6 +73,7 @@ impl<'a> EtcdWriter<'a> {
         arena: &'a Arena<Bytes>,
         decoded: &'a [DecodedCall<'a>],
         is_watched: bool,
+        is_large_deletion: bool,
     ) -> Option<Self> {
         Some(Self {
             shard: EtcdShard::of(progress)?,
@@ -84,6 +88,8 @@ impl<'a> EtcdWriter<'a> {
             replaced: Vec::new(),
             bufferable_bytes: if is_watched { BUFFERED_BYTES_MAX } else { 0 },
             buffered: Vec::new(),
+            is_large_deletion,
+            deleted_ranges: Vec::new(),
         })
     }
 
@@ -108,7 +114,12 @@ impl<'a> EtcdWriter<'a> {
         let revisions = &mut self.shard.revisions;
         let mut operations = Vec::new();
         match command.operations[..] {
-            [Operation::Etcd(EtcdOperation::Call { encoded, generation, .. })] => {
+            [
+                Operation::Etcd(
+                    EtcdOperation::Call { encoded, generation, .. }
+                    | EtcdOperation::LargeDeletion { encoded, generation, .. },
+                ),
+            ] => {
                 if revisions.must_raise(generation) {
                     revisions.resume(overlay.sessions().clock().now().0);
                     revisions.raise(generation, commit);
@@ -172,7 +183,7 @@ impl<'a> EtcdWriter<'a> {
         operations: &mut Vec<Operation<'a>>,
     ) -> Result<CallReply, CallError> {
         let Self { shard, work, returnable_bytes, .. } = self;
-        let arena = self.arena;
+        let (arena, is_large_deletion) = (self.arena, self.is_large_deletion);
         let keep = |bytes: Bytes| -> &'a [u8] { arena.alloc(bytes) };
         match &call.kind {
             Some(Kind::Txn(txn)) => {
@@ -183,7 +194,9 @@ impl<'a> EtcdWriter<'a> {
                     overlay.prefetch(shard.encode(&put.key))?;
                 }
                 let (reply, changes) =
-                    Evaluator { state: overlay, shard, call, work, returnable_bytes }.evaluate(txn)?;
+                    Evaluator { state: overlay, shard, call, work, returnable_bytes, is_large_deletion }
+                        .evaluate(txn)?;
+                self.deleted_ranges = changes.deleted_ranges;
                 self.unchanged_values = changes.unchanged_values;
                 overlay.preload(changes.deleted.into_iter().map(|(key, header)| (keep(key), header)).collect());
                 operations.extend(changes.in_order.into_iter().map(|change| match change {
@@ -319,9 +332,9 @@ impl<'a> EtcdWriter<'a> {
         }
     }
 
-    /// Returns the revisions for the change buffer.
-    pub(crate) fn into_buffered(self) -> Vec<RevisionChanges> {
-        self.buffered
+    /// Returns the revisions for the change buffer, and the ranges of a large deletion.
+    pub(crate) fn into_results(self) -> (Vec<RevisionChanges>, Vec<DeletedRange>) {
+        (self.buffered, self.deleted_ranges)
     }
 }
 

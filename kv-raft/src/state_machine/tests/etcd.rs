@@ -2,6 +2,7 @@
 //! `tests/etcd` compares the meaning of requests with a real etcd.
 
 mod key_index;
+mod large_deletion;
 
 use std::collections::BTreeMap;
 
@@ -54,7 +55,7 @@ impl Shard {
         self.entries.push(Entry { log_id: log_id(self.entries.len() as u64 + 1), payload });
         let reply = reply_to(&self.machine, self.entries.last().unwrap()).0.remove(0);
         let view = self.engine.view(SHARD).unwrap();
-        self.commits.entry(view.revision().unwrap()).or_insert(view.last_commit());
+        self.commits.entry(view.revision().unwrap()).or_insert(reply.commit().unwrap_or(view.last_commit()));
         reply
     }
 
@@ -64,6 +65,13 @@ impl Shard {
 
     fn write(&mut self, kind: Kind) -> shard::Reply {
         let Reply::Etcd { reply, .. } = self.apply(EncodedCommand::etcd(&kind.into(), 0)) else { panic!("no reply") };
+        *reply
+    }
+
+    fn write_large(&mut self, kind: Kind) -> shard::Reply {
+        let encoded = &prost::Message::encode_to_vec(&Call::from(kind));
+        let command = EtcdOperation::LargeDeletion { encoded, generation: 0, disk_bytes: 0 }.command();
+        let Reply::Etcd { reply, .. } = self.apply(command) else { panic!("no reply") };
         *reply
     }
 

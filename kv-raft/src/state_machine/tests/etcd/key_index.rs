@@ -10,7 +10,7 @@ const EARLIER_LEVEL: u32 = kv_proto::levels::ETCD_KEY_INDEX - 1;
 
 impl Shard {
     /// Opens the directory again. After a crash, it applies the entries that were lost with the write buffer.
-    async fn restart(self, is_crash: bool) -> Self {
+    pub(super) async fn restart(self, is_crash: bool) -> Self {
         let Self { engine, machine, entries, now_ms, commits, directory } = self;
         if is_crash {
             // A background drain keeps the engine open.
@@ -30,15 +30,15 @@ impl Shard {
         Self { engine, machine, entries, now_ms, commits, directory }
     }
 
-    fn lacks_index(&self) -> bool {
+    pub(super) fn lacks_index(&self) -> bool {
         self.engine.view(SHARD).unwrap().lacks_key_index()
     }
 
-    fn extend_index(&self) {
+    pub(super) fn extend_index(&self) {
         self.engine.view(SHARD).unwrap().extend_key_index().unwrap();
     }
 
-    fn revisions(&self) -> Revisions {
+    pub(super) fn revisions(&self) -> Revisions {
         self.engine.view(SHARD).unwrap().progress().revisions.unwrap()
     }
 
@@ -59,7 +59,7 @@ impl Shard {
     }
 
     /// Compares the count of all keys, and the pages of a random range, with a scan at every readable revision.
-    fn compare_with_scans(&self, dice: &mut Dice, context: &str) {
+    pub(super) fn compare_with_scans(&self, dice: &mut Dice, context: &str) {
         let revisions = self.revisions();
         for revision in revisions.released.max(1)..=revisions.current {
             let context = format!("{context}, revision {revision}");
@@ -89,7 +89,7 @@ impl Shard {
     }
 
     /// Gives up the history before a timestamp, and collects its rows.
-    fn release(&mut self, until: Timestamp) {
+    pub(super) fn release(&mut self, until: Timestamp) {
         if let Some(EtcdOperation::Release { revision, commit }) =
             self.engine.view(SHARD).unwrap().revision_to_release(until).unwrap()
         {
@@ -99,14 +99,14 @@ impl Shard {
     }
 }
 
-const KEY_NUMBERS: u64 = 300;
+pub(super) const KEY_NUMBERS: u64 = 300;
 
 /// Keys ascend with their numbers. Some have zero bytes, and some are prefixes of others.
-fn key(number: u64) -> Bytes {
+pub(super) fn key(number: u64) -> Bytes {
     [format!("{:05}", number / 3).as_bytes(), &[0, 0][..(number % 3) as usize]].concat().into()
 }
 
-fn write_randomly(shard: &mut Shard, dice: &mut Dice) {
+pub(super) fn write_randomly(shard: &mut Shard, dice: &mut Dice) {
     let first = dice.roll(KEY_NUMBERS);
     let many = first..first + 1 + dice.roll(80);
     let lease = dice.roll(3) as i64;
@@ -131,6 +131,7 @@ fn write_randomly(shard: &mut Shard, dice: &mut Dice) {
         }
         // A few keys get more versions than a cursor steps through.
         11..14 => shard.native(vec![Operation::Put { key: &key(first % 2 * 150), value: &key(first) }]),
+        14 => _ = shard.write_large(txn([delete_keys(key(many.start), key(many.end))])),
         _ => _ = shard.write(txn([put_key(key(first), 0)])),
     }
 }
