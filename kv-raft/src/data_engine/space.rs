@@ -72,11 +72,6 @@ impl DataEngine {
         Ok(disk_space::space(self.dir())?.free.saturating_sub(self.unflushed_bytes()))
     }
 
-    /// Returns the free disk space if it is known to be less than `needed`. Blocking.
-    pub(crate) fn free_bytes_below(&self, needed: u64) -> Option<u64> {
-        self.free_bytes().ok().filter(|free| *free < needed && !self.store().is_in_memory())
-    }
-
     /// Returns the approximate size on disk of a replica's keys in `range`, with their old versions. Blocking.
     #[must_use]
     pub fn estimated_bytes_in(&self, shard: ShardId, range: &KeyRange) -> u64 {

@@ -45,7 +45,7 @@ mod transactions;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
@@ -83,9 +83,6 @@ const CHUNK_BYTES: usize = 2 << 20;
 /// Larger chunks are applied off the async threads. At this size, copying costs about as much as the handoff. A chunk
 /// that copies no more than this of stored values needs no charge, so it never waits for the chunks of other shards.
 const INLINE_BYTES: usize = 64 << 10;
-
-/// How often a replica that waits for disk space measures it.
-const DISK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Lets the state machine wait for the local log to become durable.
 pub trait LogWait: Send + Sync + 'static {
@@ -273,9 +270,6 @@ impl StateMachine {
         // The simulation compares the replies of all replicas.
         chunk.unawaited =
             entries.iter().take_while(|(_, responder)| !cfg!(feature = "sim") && responder.is_none()).count();
-        if let Some(needed) = chunk.large_deletion_bytes {
-            self.wait_for_disk(needed).await?;
-        }
         let mut charge = None;
         loop {
             let (waiting, needed) = match self.try_apply(&mut chunk, bytes, &mut charge)? {
@@ -288,26 +282,6 @@ impl StateMachine {
                 return Err(DataError::NotHeld(self.shard));
             }
         }
-    }
-
-    /// Waits until the disk has room for a large deletion. The leader has checked only its own, and a write that finds
-    /// the disk full ends the process.
-    async fn wait_for_disk(&self, needed: u64) -> Result<(), DataError> {
-        let shortage = || off_async_threads(|| self.core.lock().engine().free_bytes_below(needed));
-        let Some(free) = shortage() else { return Ok(()) };
-        tracing::error!(
-            shard = %self.shard,
-            needed_bytes = needed,
-            free_bytes = free,
-            "the replica waits for disk space to apply a large deletion: grow the disk, or move the replica"
-        );
-        while shortage().is_some() {
-            tokio::time::sleep(DISK_POLL_INTERVAL).await;
-            if self.is_left.load(Ordering::Acquire) {
-                return Err(DataError::NotHeld(self.shard));
-            }
-        }
-        Ok(())
     }
 
     /// Applies the first entries of a chunk, unless `charge` cannot grow at once to the memory that they need.

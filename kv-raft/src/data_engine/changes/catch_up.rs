@@ -112,7 +112,8 @@ impl ReadView {
     ) -> Result<Option<Timestamp>, DataError> {
         let rows = self.history_until(snapshot, key, position)?;
         *read_bytes += rows.value().map_or(0, <[u8]>::len);
-        Ok(rows.key().and_then(keys::history_end))
+        // Garbage collection may have removed the last version, and left an earlier one.
+        Ok(rows.key().and_then(keys::history_end).filter(|end| *end > self.replica_state().floor()))
     }
 
     /// Returns an iterator at the key's last version that ended by `until`. The iterator is invalid if there is none.
