@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_memory::{Charge, Class};
 use kv_proto::etcd::Selection;
+use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request;
 use kv_proto::pb::etcd::etcdserverpb::response_op::Response;
 use kv_proto::pb::etcd::etcdserverpb::{
@@ -115,7 +116,9 @@ pub(crate) async fn run(
 /// Makes the call for a transaction that deletes ranges. A large deletion does not keep the events in the order of their
 /// operations, so a transaction with several operations becomes one only if it must.
 async fn delete_ranges(shard: &Shard, caller: &dyn Caller, txn: &TxnRequest, call: &mut Call) -> Result<Reply, Error> {
-    if let [Request::RequestDeleteRange(delete)] = txn.all_operations().take(2).collect::<Vec<_>>()[..] {
+    if let [Request::RequestDeleteRange(delete)] = txn.all_operations().take(2).collect::<Vec<_>>()[..]
+        && caller.check(Verb::Write, Some(Selection::new(&delete.key, &delete.range_end)), None).is_ok()
+    {
         let count = PageRequest { key: delete.key.clone(), range_end: delete.range_end.clone(), ..Default::default() };
         // The count only chooses the faster way. If it fails, the deletion reports the cause.
         let counted =

@@ -67,7 +67,7 @@ pub enum EtcdOperation<'a> {
         encoded: &'a [u8],
         /// The keyspace's generation in the leader's catalog.
         generation: u64,
-        /// The free disk space for which a replica waits before it applies the call. It does not change the effect.
+        /// The free disk space without which a follower refuses the entry. It does not change the effect.
         disk_bytes: u64,
     },
 }

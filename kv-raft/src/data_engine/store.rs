@@ -260,10 +260,6 @@ impl Store {
         &self.separation
     }
 
-    pub(super) fn is_in_memory(&self) -> bool {
-        self.dir == Path::new(MEMORY_DIR)
-    }
-
     pub(super) fn ingestion(&self) -> &Ingestion {
         &self.ingestion
     }

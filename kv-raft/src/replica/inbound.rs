@@ -12,6 +12,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kv_proto::ids::{NodeId, ReplicaId, SYSTEM_SHARD};
 use kv_proto::pb::raft::v1::FrameKind;
+use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use openraft::storage::Snapshot;
@@ -21,7 +22,7 @@ use super::Replica;
 use crate::failpoint;
 use crate::state_machine::{SnapshotData, SnapshotSink};
 use crate::transport::{self, Inbound, Origin};
-use crate::types::{ShardRaft, SnapshotMeta, Vote};
+use crate::types::{Entry, ShardRaft, SnapshotMeta, Vote};
 
 impl Inbound for Replica {
     fn replica(&self) -> ReplicaId {
@@ -78,6 +79,26 @@ impl Inbound for Replica {
 }
 
 impl Replica {
+    /// Fails if an entry is a large deletion that would fill the disk, and so end the process at each replay. The
+    /// leader has checked only the nodes that were alive.
+    fn check_room_for_deletions(&self, entries: &[Entry]) -> Result<(), String> {
+        if self.etcd_state.lock().is_none() {
+            return Ok(());
+        }
+        let needed = entries.iter().filter_map(|entry| match &entry.payload {
+            EntryPayload::Normal(batch) if batch.count() == 1 => batch.decode().ok()?.1.first()?.large_deletion_bytes(),
+            EntryPayload::Normal(_) | EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        });
+        let (needed, transport) = (needed.sum(), &self.context.transport);
+        transport.free_bytes_below(transport.node(), needed).map_or(Ok(()), |free| {
+            Err(format!(
+                "a large deletion needs {} MiB of free disk space, and the node has {} MiB",
+                needed >> 20,
+                free >> 20
+            ))
+        })
+    }
+
     async fn append(&self, from: Origin, body: Bytes) -> Result<Bytes, String> {
         let leader = from.node;
         let bytes = body.len();
@@ -90,6 +111,7 @@ impl Replica {
             self.context.check_room(|| self.shard == SYSTEM_SHARD || !self.context.transport.has_room(leader))?;
             if self.shard != SYSTEM_SHARD {
                 self.context.check_backlog(&request.entries, bytes)?;
+                self.check_room_for_deletions(&request.entries)?;
             }
             self.context.count_log_bytes(bytes);
             self.count_followed(&request.entries, bytes);

@@ -66,8 +66,8 @@ pub(crate) struct Chunk<'a> {
     operations: usize,
     /// The etcd calls that [`Core::measure`] has decoded.
     pub(super) decoded_calls: Vec<DecodedCall<'a>>,
-    /// The disk space that its only command needs, if that is a large deletion.
-    pub(super) large_deletion_bytes: Option<u64>,
+    /// Whether its only command is a large deletion.
+    is_large_deletion: bool,
 }
 
 enum Content<'a> {
@@ -96,12 +96,11 @@ impl<'a> Chunk<'a> {
                 EntryPayload::Normal(batch) => {
                     let damaged = |error| DataError::Failed(format!("shard {shard}, entry {}: {error}", entry.log_id));
                     let (stamp, commands) = batch.decode().map_err(damaged)?;
-                    let large_deletion_bytes =
-                        if let [command] = &commands[..] { command.large_deletion_bytes() } else { None };
-                    if large_deletion_bytes.is_some() && !chunk.entries.is_empty() {
+                    let is_large_deletion = matches!(&commands[..], [only] if only.large_deletion_bytes().is_some());
+                    if is_large_deletion && !chunk.entries.is_empty() {
                         break;
                     }
-                    chunk.large_deletion_bytes = large_deletion_bytes;
+                    chunk.is_large_deletion = is_large_deletion;
                     chunk.operations += commands.iter().map(|command| command.operations.len()).sum::<usize>();
                     chunk.reads |= commands.iter().any(reads);
                     chunk.may_be_slow |= commands.iter().any(may_be_slow);
@@ -113,7 +112,7 @@ impl<'a> Chunk<'a> {
                 }
             };
             chunk.entries.push((entry.log_id, content));
-            if chunk.large_deletion_bytes.is_some() {
+            if chunk.is_large_deletion {
                 break;
             }
         }
@@ -339,7 +338,6 @@ impl Core {
             Overlay::new(&store, &replica_state, &areas, &mut self.sessions, &mut self.transactions, reads);
         *overlay.pins_mut() = std::mem::take(&mut progress.pins);
         let followed = replica_state.change_buffer.is_active().then(Vec::new);
-        let is_large_deletion = chunk.large_deletion_bytes.is_some();
         let mut applier = Applier {
             replica_state: &replica_state,
             arena: &arena,
@@ -347,7 +345,7 @@ impl Core {
             overlay,
             values: ChunkValues::new(&store, &replica_state),
             history: HistoryWriter::new(&store, &replica_state, &areas),
-            etcd: EtcdWriter::new(&progress, &arena, &chunk.decoded_calls, followed.is_some(), is_large_deletion),
+            etcd: EtcdWriter::new(&progress, &arena, &chunk.decoded_calls, followed.is_some(), chunk.is_large_deletion),
             progress,
             effects: Effects { followed, ..Effects::default() },
         };
@@ -374,11 +372,7 @@ impl Core {
             progress
         };
         replica_state.publish(progress);
-        if !deleted_ranges.is_empty() {
-            add_deleted_keys(&mut replies, &deleted_ranges);
-            // The leader loads its leases again, and gives them time for the renewals that have waited.
-            replica_state.leased.forget();
-        }
+        add_deleted_keys(&mut replies, &deleted_ranges);
         if values.has_omitted() || !deleted_ranges.is_empty() {
             replica_state.change_buffer.restart(&replica_state.progress());
         } else if let Some(noted) = followed {
@@ -411,7 +405,7 @@ impl Core {
     }
 }
 
-/// Completes the reply to a large deletion, which is the only one of its chunk.
+/// Completes the reply to a large deletion, if the chunk is one.
 fn add_deleted_keys(replies: &mut [Replies], ranges: &[DeletedRange]) {
     let Some(Reply::Etcd { reply, .. }) = replies.first_mut().and_then(|replies| replies.0.first_mut()) else { return };
     for range in ranges {

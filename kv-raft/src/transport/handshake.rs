@@ -127,6 +127,7 @@ impl Inner {
             confirmed_ms: self.clock.confirmed_millis(reading.elapsed_ms).unwrap_or(0),
             incarnation: self.config.incarnation,
             full: self.is_full(),
+            free_bytes: self.free_bytes(),
             sync_ms: millis(self.own_sync_time()),
             write_rate,
             bulk_write_rate,
@@ -194,7 +195,7 @@ impl Inner {
     /// Records a peer's liveness, disk state and log position.
     pub(super) fn note(&self, hello: &Hello, presence: &PeerStreamGuard) {
         presence.cell().heard();
-        presence.cell().set_full(hello.full);
+        presence.cell().set_disk(hello.full, hello.free_bytes);
         presence.cell().set_sync_ms(hello.sync_ms);
         self.peers.set_rates(Some(presence.cell()), WriteRates::from_wire([hello.write_rate, hello.bulk_write_rate]));
         self.starts.advance(NodeId(hello.from_node_id), presence.incarnation(), hello.position);

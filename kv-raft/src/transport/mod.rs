@@ -47,7 +47,7 @@ mod congestion;
 pub mod messages;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -170,8 +170,9 @@ pub(crate) struct Inner {
     snapshots: Transfers,
     /// Leaders propose in these groups, and their append streams adapt their delays to them.
     pub(crate) commit_groups: Arc<Grouping>,
-    /// Whether this node's disk is nearly full. Heartbeats report it to peers.
+    /// Whether this node's disk is nearly full, and its free space or 0. Heartbeats report both to peers.
     full: AtomicBool,
+    free_bytes: AtomicU64,
     /// The sync time of this node's log. Heartbeats report it to peers.
     sync_time: OnceLock<Arc<SyncTime>>,
     /// The cluster's feature level, as far as this node knows.
@@ -205,6 +206,7 @@ impl Transport {
             links: Mutex::default(),
             commit_groups: Arc::new(Grouping::of_commits()),
             full: AtomicBool::new(false),
+            free_bytes: AtomicU64::new(0),
             sync_time: OnceLock::new(),
             level: AtomicU32::new(FIRST),
             tasks: TaskTracker::new(),
@@ -309,6 +311,18 @@ impl Transport {
     pub fn has_room(&self, node: NodeId) -> bool {
         let is_full = if node == self.node() { self.inner.is_full() } else { self.inner.peers.is_full(node) };
         !is_full && self.alive(node)
+    }
+
+    /// Returns the free disk space of a live node, if it is known to be less than `needed`.
+    #[must_use]
+    pub fn free_bytes_below(&self, node: NodeId, needed: u64) -> Option<u64> {
+        let free = if node == self.node() { self.inner.free_bytes() } else { self.inner.peers.free_bytes(node) };
+        ((1..needed).contains(&free) && self.alive(node)).then_some(free)
+    }
+
+    /// Sets the free space of this node's disk. The next heartbeat reports it.
+    pub fn set_free_bytes(&self, bytes: u64) {
+        self.inner.free_bytes.store(bytes.max(1), Ordering::Relaxed);
     }
 
     /// Returns how long a node's log currently takes to sync, or `None` if the node is not alive.
@@ -442,6 +456,10 @@ impl Inner {
 
     fn own_sync_time(&self) -> Duration {
         self.sync_time.get().map_or(Duration::ZERO, |sync_time| sync_time.get())
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Relaxed)
     }
 
     fn is_full(&self) -> bool {

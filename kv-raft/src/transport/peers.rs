@@ -63,6 +63,7 @@ pub(super) struct PeerCell {
     suspects: watch::Sender<()>,
     connected: AtomicBool,
     full: AtomicBool,
+    free_bytes: AtomicU64,
     /// The sync time of its log, as it last reported it.
     sync_ms: AtomicU64,
     rates: Mutex<WriteRates>,
@@ -195,8 +196,9 @@ impl PeerCell {
         self.connected.store(connected, Ordering::Relaxed);
     }
 
-    pub(super) fn set_full(&self, full: bool) {
+    pub(super) fn set_disk(&self, full: bool, free_bytes: u64) {
         self.full.store(full, Ordering::Relaxed);
+        self.free_bytes.store(free_bytes, Ordering::Relaxed);
     }
 
     pub(super) fn set_sync_ms(&self, sync_ms: u64) {
@@ -266,6 +268,7 @@ impl Peers {
             suspects: self.suspects.clone(),
             connected: AtomicBool::new(false),
             full: AtomicBool::new(false),
+            free_bytes: AtomicU64::new(0),
             sync_ms: AtomicU64::new(0),
             rates: Mutex::default(),
             congestion: Congestion::default(),
@@ -302,6 +305,11 @@ impl Peers {
     pub(super) fn known_level(&self, node: NodeId) -> Option<u32> {
         let known = self.cells.read().get(&node)?.known_level.load(Ordering::Relaxed);
         (known > 0).then_some(known)
+    }
+
+    /// Returns the free disk space that the node last reported, or 0.
+    pub(super) fn free_bytes(&self, node: NodeId) -> u64 {
+        self.cells.read().get(&node).map_or(0, |cell| cell.free_bytes.load(Ordering::Relaxed))
     }
 
     /// Returns whether the node last reported a nearly full disk.

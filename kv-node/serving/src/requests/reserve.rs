@@ -7,9 +7,9 @@
 
 use kv_node_base::refusals::refused;
 use kv_node_state::admission::DiskUse;
-use kv_node_state::node::disk::node_space;
 use kv_proto::bookmark::{KEY, ROLLBACK_SUFFIX};
 use kv_proto::errors::ServiceError;
+use kv_proto::ids::NodeId;
 use kv_proto::pb::etcd::etcdserverpb::TxnRequest;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::write_operation::Operation;
@@ -20,8 +20,8 @@ use super::copies::copied_values;
 use super::local::Call;
 use super::{header, header_mut, kind};
 
-/// A deletion may copy this much into the reserve. It is the limit of an ordinary etcd command.
-const RESERVE_COPIED_BYTES_MAX: u64 = 64 << 20;
+/// A deletion with this estimate may use the reserve. It is about that of the largest ordinary etcd command.
+const DELETION_RESERVE_BYTES_MAX: u64 = 144 << 20;
 
 /// Sets `uses_disk_reserve` in a request that a client has sent, whatever the client put there.
 pub fn mark(request: &mut Request, may_manage: impl FnOnce() -> bool) {
@@ -54,26 +54,26 @@ pub fn check_disk_space(call: &Call<'_>, request: &Request) -> Result<(), Servic
     call.shared.check_commits(call.shard)
 }
 
-/// Refuses a large deletion whose old versions do not fit on this node. Returns the free space that a replica needs.
+/// Refuses a large deletion whose old versions do not fit on a live replica's node. Returns the space that they need.
 pub(super) fn check_large_deletion(call: &Call<'_>, txn: &TxnRequest) -> Result<u64, ServiceError> {
-    let shared = call.shared;
-    let (copied, space) =
-        off_async_threads(|| (shared.host.context().data().deleted_bytes(call.shard.id(), txn), node_space(shared)));
-    if copied <= RESERVE_COPIED_BYTES_MAX {
+    let context = call.shared.host.context();
+    let bytes = off_async_threads(|| context.data().deletion_disk_bytes(call.shard.id(), txn));
+    if bytes <= DELETION_RESERVE_BYTES_MAX {
         return Ok(0);
     }
-    // The copies are compressed less than most stored values.
-    let needed = 2 * copied + shared.disk_free_min();
-    match space {
-        Ok(space) if space.free < needed => Err(refused(format!(
-            "the deleted values stay in the history until the retention has passed, which needs {} MiB of free disk \
-             space, and node {} has {} MiB: delete smaller ranges, or grow the disk",
-            needed >> 20,
-            shared.node(),
-            space.free >> 20
-        ))),
-        Ok(_) | Err(_) => Ok(2 * copied),
+    let needed = bytes + call.shared.disk_free_min();
+    for replica in &call.shard.descriptor.replicas {
+        if let Some(free) = context.transport().free_bytes_below(NodeId(replica.node_id), needed) {
+            return Err(refused(format!(
+                "the deleted values stay in the history until the retention has passed, which needs {} MiB of free \
+                 disk space, and node {} has {} MiB: delete smaller ranges, or grow the disk",
+                needed >> 20,
+                replica.node_id,
+                free >> 20
+            )));
+        }
     }
+    Ok(bytes)
 }
 
 fn disk_use(call: &Call<'_>, request: &Request) -> DiskUse {

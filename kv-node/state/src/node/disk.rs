@@ -57,10 +57,12 @@ pub struct Measurement {
     unflushed: u64,
 }
 
-/// Reads the node's disk. Blocking.
+/// Reads the node's disk, and lets the heartbeats report its free space. Blocking.
 pub fn measure(node: &NodeShared) -> std::io::Result<Measurement> {
     let unflushed = node.host.context().data().unflushed_bytes();
-    Ok(Measurement { space: node_space(node)?, free_min: node.disk_free_min(), unflushed })
+    let space = node_space(node)?;
+    node.host.context().transport().set_free_bytes(space.free.saturating_sub(unflushed));
+    Ok(Measurement { space, free_min: node.disk_free_min(), unflushed })
 }
 
 /// Returns the free space that not even deletions and the catalog may use.

@@ -17,6 +17,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_proto::ids::{ExtentId, ShardId};
@@ -47,6 +48,9 @@ const UNSORTED_BYTES_MAX: usize = if cfg!(any(test, feature = "sim")) { 512 } el
 /// A file's index stays in memory until the file ends. But RocksDB may put all files into level 0, so they must be few.
 const FILE_BYTES_MAX: u64 = if cfg!(any(test, feature = "sim")) { 16 << 10 } else { 512 << 20 };
 
+/// A pass that takes this long may have kept clients from renewing their leases.
+const LEASE_GRACE_FROM: Duration = Duration::from_secs(1);
+
 const READAHEAD_BYTES: usize = 2 << 20;
 
 /// A range of a large deletion.
@@ -60,9 +64,10 @@ pub(crate) struct DeletedRange {
 }
 
 impl DataEngine {
-    /// Estimates the size on disk of the values that a transaction's range deletions copy to the history. Blocking.
+    /// Estimates the disk space that a transaction needs as a large deletion. That is the size of its ranges both with and
+    /// without compression, because scratch files are uncompressed, and each key gets several rows. Blocking.
     #[must_use]
-    pub fn deleted_bytes(&self, shard: ShardId, txn: &TxnRequest) -> u64 {
+    pub fn deletion_disk_bytes(&self, shard: ShardId, txn: &TxnRequest) -> u64 {
         let Ok(progress) = self.replica_state(shard).map(|replica| replica.progress()) else { return 0 };
         let Some(etcd) = EtcdShard::of(&progress) else { return 0 };
         let bytes = |range: &KeyRange| {
@@ -70,8 +75,12 @@ impl DataEngine {
             self.store().bytes_between(Table::Latest, &start, &end)
         };
         let ranges = txn.all_deleted_ranges().filter_map(|selection| etcd.encode_range(selection));
+        let all = bytes(&progress.range);
         // The ranges may overlap.
-        ranges.map(|range| bytes(&range)).sum::<u64>().min(bytes(&progress.range))
+        let compressed = ranges.map(|range| bytes(&range)).sum::<u64>().min(all);
+        let live_bytes = etcd.revisions.sizes.map_or(0, |sizes| sizes.live_bytes).max(0).cast_unsigned();
+        let uncompressed = u128::from(live_bytes) * u128::from(compressed) / u128::from(all.max(1));
+        compressed + compressed.max(uncompressed as u64)
     }
 }
 
@@ -86,6 +95,7 @@ pub(in crate::data_engine) fn write(
     ranges: &mut [DeletedRange],
     progress: &mut Progress,
 ) -> Result<(), DataError> {
+    let began = Instant::now();
     // The ingestion waits for the earlier writes to be flushed.
     store.begin_flush()?;
     let mut journal = JournalSlices::new(store)?;
@@ -114,7 +124,12 @@ pub(in crate::data_engine) fn write(
         range.keys = pass.delete_range(&range.range)?;
         replica.deletions.fetch_add(range.keys.cast_unsigned(), Ordering::Relaxed);
     }
-    pass.finish(progress)
+    pass.finish(progress)?;
+    if began.elapsed() >= LEASE_GRACE_FROM {
+        // The leader loads its leases again, and then gives them time for the renewals that have waited.
+        replica.leased.forget();
+    }
+    Ok(())
 }
 
 /// The state of the pass over the keys.
@@ -181,7 +196,10 @@ impl Pass<'_> {
         let user_key = self.shard.decode(key);
         self.shard.revisions.sizes.iter_mut().for_each(|sizes| sizes.replace(user_key, value.len()));
         match header.ends.marked() {
-            Some(LEASED) => self.lease_marks.write(store, self.files, &keys::meta_expiry(extent, LEASED, key), None)?,
+            Some(LEASED) => {
+                self.lease_marks.write(store, self.files, &keys::meta_expiry(extent, LEASED, key), None)?;
+                self.replica.leased.came(vec![(Bytes::copy_from_slice(key), Lifetime::Never)]);
+            }
             Some(expires) => self.delete_unsorted(keys::meta_expiry(extent, expires, key))?,
             None => {}
         }

@@ -169,14 +169,30 @@ async fn a_large_deletion_counts_its_keys_while_the_index_is_being_built() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_replica_waits_for_the_disk_space_of_a_large_deletion() {
+#[tokio::test]
+async fn a_change_never_gets_the_end_of_an_earlier_version_whose_successor_was_collected() {
     let mut shard = Shard::new();
-    shard.fill(0..20, 10);
-    let encoded = &prost::Message::encode_to_vec(&Call::from(txn([delete_keys(UNBOUNDED, UNBOUNDED)])));
-    let command = EtcdOperation::LargeDeletion { encoded, generation: 0, disk_bytes: u64::MAX }.command();
-    let payload = EntryPayload::Normal(CommandBatch::new(Timestamp::from_millis(shard.now_ms + 1), &[command]));
-    let entries = [Entry { log_id: log_id(2), payload }];
-    assert!(tokio::time::timeout(HOUR / 60, apply(&mut shard.machine, &entries)).await.is_err());
-    assert_eq!(shard.range(0, 0), Ok((Vec::new(), 20)));
+    shard.count();
+    (0..2).for_each(|_| shard.fill(0..20, 10));
+    let revision = shard.write_large(txn([delete_keys(UNBOUNDED, UNBOUNDED)])).revision;
+    let commit = shard.commits[&revision];
+    shard.apply(EtcdOperation::Trim { revision, commit }.command());
+    // RocksDB compacts its files in any order.
+    let view = shard.engine.view(SHARD).unwrap();
+    let mut batch = crate::data_engine::Batch::default();
+    shard.engine.store().delete(&mut batch, Table::History, keys::history(view.areas().of(&key(19)), &key(19), commit));
+    shard.engine.store().write(batch).unwrap();
+    let changes = view.changes_after(commit, &KeyRange::all(), usize::MAX).unwrap().changes;
+    assert_eq!(changes.len(), 12);
+    assert!(changes.iter().all(|change| change.commit > commit), "a reader at that position would skip them");
+}
+
+#[tokio::test]
+async fn the_estimate_of_a_deletion_includes_keys_that_compress_well() {
+    let mut shard = Shard::new();
+    shard.count();
+    shard.write(txn((0..2000).map(|number| put_key(format!("{number:0>500}"), 0))));
+    shard.engine.flush().await.unwrap();
+    let Kind::Txn(all) = txn([delete_keys(UNBOUNDED, UNBOUNDED), delete_keys("0", "1")]) else { unreachable!() };
+    assert!((1_000_000..1_500_000).contains(&shard.engine.deletion_disk_bytes(SHARD, &all)));
 }
