@@ -1,11 +1,12 @@
 //! The cluster secret is rotated under load with the steps of docs/security.md. No node restarts, no request fails, and
-//! encrypted data stays readable.
+//! encrypted data stays readable. A running kvctl follows its secret file.
 
 use std::fs;
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use kv_client::Client;
 use kv_client::connection::Credentials;
 use kv_client::latest::access::{GetCallerRequest, SaveTenantRequest, SaveUserRequest};
@@ -13,11 +14,13 @@ use kv_client::latest::admin::{CreateKeyspaceRequest, ListNodesRequest};
 use kv_client::tls::authority::{Authority, Holder};
 use kv_client::tls::connector::{Connector, Trust};
 use kv_client::tls::secret::ClusterSecret;
+use kv_tests::clients::kvctl;
 use kv_tests::clients::secured::{self, ClusterCredentials};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::{gate, wait};
 use kv_tier::limit;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::sleep;
 
 /// Nodes reload their files every ten seconds.
@@ -68,6 +71,13 @@ async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result
         Client::builder().endpoints(cluster.endpoints()).tls(both.clone()).timeout(limit(Duration::from_secs(5)));
     let user = builder.credentials(Credentials::password("ann", PASSWORD)).build_lazy()?.keyspace("sealed");
     wait::until("the keyspace to serve", limit(TIMEOUT), async || Ok(user.put("first", "x").await?)).await?;
+    let mut shell = kvctl::command(&cluster.endpoints(), &[])?;
+    shell.arg("--cluster-secret").arg(&old.file).arg("shell");
+    let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let mut script = shell.stdin.take().context("no standard input")?;
+    let mut printed = BufReader::new(shell.stdout.take().context("no standard output")?).lines();
+    script.write_all(b"put before x\n").await?;
+    ensure!(printed.next_line().await?.is_some(), "kvctl has exited");
     let should_stop = AtomicBool::new(false);
     let writes = async {
         let mut count = 0_u64;
@@ -104,6 +114,9 @@ async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result
     };
     let (written, ()) = tokio::try_join!(writes, steps)?;
     ensure!(written > 0);
+    script.write_all(b"put after x\n").await?;
+    drop(script);
+    ensure!(shell.wait().await?.success(), "kvctl did not read its new secret");
 
     // The rotation closed the connections between the nodes. Each node must see the others at its first attempt.
     for node in cluster.nodes() {

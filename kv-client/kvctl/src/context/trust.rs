@@ -6,6 +6,7 @@
 //!
 //! Not here: storing logins (`logins`).
 
+mod source;
 mod ca;
 
 use std::fs;
@@ -16,11 +17,12 @@ use std::time::{Duration, SystemTime};
 use kv_client::connection::{Credentials, is_here};
 use kv_client::tls::Certified;
 use kv_client::tls::authority::{Authority, Holder};
-use kv_client::tls::connector::{Connector, Trust};
+use kv_client::tls::connector::Connector;
 use kv_client::tls::secret::ClusterSecret;
 use kv_proto::words::looks_like_token;
 use tokio::task::spawn_blocking;
 
+use self::source::{RELOAD_INTERVAL, TlsSource};
 use crate::context::logins::{Login, Logins};
 use crate::context::options::{GlobalOptions, SecretUse};
 use crate::io::exit::Failure;
@@ -87,18 +89,15 @@ fn operator_secret<'a>(global: &'a GlobalOptions, login: Option<&Login>) -> Opti
 
 /// Builds the TLS configuration.
 pub(crate) fn connector(global: &GlobalOptions, login: Option<&Login>) -> Result<Connector, Failure> {
-    if let Some(path) = operator_secret(global, login) {
-        return operator(path);
-    }
     let trusted = global.tls_ca.clone().or_else(|| login.and_then(|login| login.trusts.clone()));
-    let trusted = match (trusted.filter(|text| !text.is_empty()), &global.cluster_secret) {
-        (Some(trusted), _) => trusted,
-        (None, Some(path)) => fingerprints(path)?,
-        (None, None) => return Ok(Connector::default()),
+    let source = match (operator_secret(global, login), trusted.filter(|text| !text.is_empty()), &global.cluster_secret)
+    {
+        (Some(path), _, _) => TlsSource::Operator(path.to_owned()),
+        (None, Some(trusted), _) => TlsSource::Ca(trusted),
+        (None, None, Some(path)) => TlsSource::Secrets(path.clone()),
+        (None, None, None) => return Ok(Connector::default()),
     };
-    let text = ca::resolve(&trusted)?;
-    let trust = text.parse().map_err(|error| Failure::usage(format!("--tls-ca {trusted} {error}")))?;
-    Connector::new(trust, None).map_err(|error| Failure::usage(error.to_string()))
+    source.connector(RELOAD_INTERVAL)
 }
 
 /// Fails if a password would be sent to another machine without TLS.
@@ -120,13 +119,6 @@ pub(crate) fn ca_to_save(global: &GlobalOptions) -> Result<Option<String>, Failu
         };
     };
     ca::resolve(trusted).map(Some)
-}
-
-fn operator(path: &Path) -> Result<Connector, Failure> {
-    let authorities = authorities(path)?;
-    let trust = Trust::Cluster(authorities.iter().map(Authority::fingerprint).collect());
-    let own = authorities.first().map(operator_certificate).transpose()?;
-    Connector::new(trust, own).map_err(|error| Failure::usage(error.to_string()))
 }
 
 fn operator_certificate(authority: &Authority) -> Result<Certified, Failure> {

@@ -125,6 +125,12 @@ impl Connector {
         self.renewals.load(Ordering::Acquire)
     }
 
+    /// Returns whether a clone of this connector exists.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.parts) > 1
+    }
+
     /// Allows falling back to plaintext if a server does not support TLS, as needed while a cluster migrates to TLS.
     pub fn set_may_be_plain(&self, may_be_plain: bool) {
         self.may_be_plain.store(may_be_plain, Ordering::Relaxed);
