@@ -149,7 +149,7 @@ fn run_offline(config: &Config, command: impl Future<Output = anyhow::Result<()>
 
 /// Prints the remedy for a permission error in the data directory.
 fn advise(config: &Config, error: &anyhow::Error) {
-    if let Some(advice) = ownership::advise(&config.data_dir, &format!("{error:#}")) {
+    if let Some(advice) = ownership::advise(config, &format!("{error:#}")) {
         eprintln!("kv-node: {advice}");
     }
 }

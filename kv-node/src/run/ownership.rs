@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
+use kv_node_base::config::Config;
 use kv_node_base::identity::IDENTITY;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -33,19 +34,33 @@ pub(super) fn become_owner(directory: &Path) -> io::Result<PathBuf> {
 
 /// Returns the remedy for `error` if it is a permission error that the data directory explains.
 #[must_use]
-pub fn advise(directory: &Path, error: &str) -> Option<String> {
+pub fn advise(config: &Config, error: &str) -> Option<String> {
     // RocksDB passes on only the operating system's text.
-    let path = error.contains("Permission denied").then(|| first_inaccessible(directory))??;
-    let file = fs::metadata(&path).ok()?;
+    if !error.contains("Permission denied") || config.is_in_memory() {
+        return None;
+    }
+    let directory = std::path::absolute(&config.data_dir).ok()?;
+    let existing = directory.ancestors().find(|path| path.exists())?;
+    let path = if existing == directory { first_inaccessible(existing)? } else { existing.to_owned() };
+    let owner = fs::metadata(&path).ok()?.uid();
     let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+    let is_inside = path.starts_with(&directory);
     let (path, directory) = (path.display(), directory.display());
-    Some(match file.uid() {
-        owner if owner == user => format!("the mode of {path} denies access: run `chmod -R u+rwX {directory}`"),
-        owner => format!(
-            "{path} belongs to user {owner}, but this process runs as user {user}: if that is the node's user, run \
-             `chown -R {user}:{group} {directory}`"
-        ),
-    })
+    if owner == user {
+        let chmod = if is_inside { format!("-R u+rwX {directory}") } else { format!("u+rwx {path}") };
+        return Some(format!("the mode of {path} denies access: run `chmod {chmod}`"));
+    }
+    let remedy = if !config.container.is_empty() {
+        format!(
+            "if a directory of the host is mounted there, run `chown -R {user}:{group} DIRECTORY` on the host; a new \
+             volume accepts any user in group 0, as with `--user {user}:0`"
+        )
+    } else if is_inside {
+        format!("if that is the node's user, run `chown -R {user}:{group} {directory}`")
+    } else {
+        format!("if that is the node's user, run `install -d -o {user} -g {group} {directory}` as root")
+    };
+    Some(format!("{path} belongs to user {owner}, but this process runs as user {user}: {remedy}"))
 }
 
 fn first_inaccessible(path: &Path) -> Option<PathBuf> {

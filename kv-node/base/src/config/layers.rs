@@ -11,9 +11,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use super::check::check;
 use super::errors::{ConfigErrors, SettingError};
 use super::file::{self, FileEntry};
-use super::in_memory;
 use super::settings::{SETTINGS, Setting};
-use super::{Config, MemoryLimit, StorageKind};
+use super::{Config, MemoryLimit, StorageKind, container, in_memory};
 use crate::version;
 
 /// Returns the definition of the node's command line.
@@ -157,21 +156,36 @@ pub fn load_with_warnings(
     warnings.insert("data_dir", in_memory::imply_settings(&mut config));
     warnings.insert("log_bytes_held_grows", imply_log_growth(&mut config, &explicit));
     warnings.insert("memory_budget", config.memory_warning());
-    if config.advertise.is_empty() {
-        config.advertise = config.listen.to_string();
-    }
-    if config.http_advertise.is_empty() {
-        config.http_advertise = config.http_listen.to_string();
-    }
+    config.container = variable(container::VARIABLE).unwrap_or_default();
+    let refusal = container::imply_settings(&mut config, &explicit);
+    let follows_advertise = imply_advertised(&mut config);
     // A value that failed to parse kept its default, so validating it would report spurious errors.
     let unread: Vec<String> = errors.iter().map(|error| error.key.clone()).collect();
     // If the file could not be read, any setting may be missing.
     let is_known = !unread.iter().any(|key| key == "config");
-    for error in check(&config).into_iter().filter(|error| is_known && !unread.contains(&error.key)) {
+    // An address that follows from `advertise` would only repeat the error of that setting.
+    let is_repeated = |error: &SettingError| follows_advertise && error.key == "http_advertise";
+    let found = check(&config).into_iter().chain(refusal);
+    for error in found.filter(|error| is_known && !unread.contains(&error.key) && !is_repeated(error)) {
         let location = locations.get(&error.key).cloned().unwrap_or_default();
         errors.push(error.from(location));
     }
     if errors.is_empty() { Ok((config, warnings.into_values().flatten().collect())) } else { Err(ConfigErrors(errors)) }
+}
+
+/// Fills in the advertised addresses. Returns whether `http_advertise` takes its host from `advertise`.
+fn imply_advertised(config: &mut Config) -> bool {
+    if config.advertise.is_empty() {
+        config.advertise = config.listen.to_string();
+    }
+    let follows_advertise = config.http_advertise.is_empty() && config.http_listen.ip().is_unspecified();
+    if follows_advertise {
+        let host = config.advertise.rsplit_once(':').map_or("", |(host, _)| host);
+        config.http_advertise = format!("{host}:{}", config.http_listen.port());
+    } else if config.http_advertise.is_empty() {
+        config.http_advertise = config.http_listen.to_string();
+    }
+    follows_advertise
 }
 
 /// Makes an explicit `log_bytes_held` a strict limit, even if it equals the default. A printed configuration sets both

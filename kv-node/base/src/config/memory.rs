@@ -29,6 +29,9 @@ const FLUSH_BYTES_MAX: u64 = 256 << 20;
 /// A memory node needs less caching, so its engines get 1/N of their usual shares. That makes room for their files.
 const IN_MEMORY_SHARE_DIVISOR: u64 = 4;
 
+/// A node needs 1/N more memory than its budget.
+const MARGIN_DIVISOR: u64 = 4;
+
 impl Config {
     /// Returns the effective memory budget. The default is half of the memory limit, which leaves the other half to the
     /// page cache, backups and the peaks of large Redis commands.
@@ -61,13 +64,14 @@ impl Config {
         (shares.data_write_buffer / FLUSH_BUFFER_DIVISOR).clamp(FLUSH_BYTES_DEFAULT, FLUSH_BYTES_MAX)
     }
 
-    /// Returns a warning if the budget exceeds the memory limit.
+    /// Returns a warning if the budget and its margin exceed the memory limit.
     pub(super) fn memory_warning(&self) -> Option<String> {
         let budget = self.memory_budget();
-        let limit = self.memory_limit.as_ref().filter(|limit| budget > limit.bytes)?;
+        let needed = budget.saturating_add(budget / MARGIN_DIVISOR);
+        let limit = self.memory_limit.as_ref().filter(|limit| needed > limit.bytes)?;
         Some(format!(
-            "memory_budget: {} exceeds the memory limit of {} in {}, so the kernel may throttle or kill this node: \
-             lower the budget or raise the limit",
+            "memory_budget: {} with its margin of 25% exceeds the memory limit of {} in {}, so the kernel may throttle \
+             or kill this node: lower the budget or raise the limit",
             ByteSize(budget),
             ByteSize(limit.bytes),
             limit.source.display()

@@ -15,6 +15,7 @@ pub mod fuzzing;
 mod layers;
 pub mod live;
 mod check;
+mod container;
 mod errors;
 mod file;
 mod in_memory;

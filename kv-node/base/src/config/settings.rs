@@ -73,7 +73,7 @@ macro_rules! settings {
         [$subject:literal]
         $($key:ident: $type:ty = $default:expr, $syntax:ident $value:literal, $reload:ident, $help:literal;)+
     )+) => {
-        /// A node's configuration. Every field but the last two is also a key of the configuration file, a flag
+        /// A node's configuration. Every field but the last three is also a key of the configuration file, a flag
         /// (`--data-dir`) and an environment variable (`KV_DATA_DIR`). An empty string or path means "not set".
         #[derive(Clone, Debug, PartialEq)]
         pub struct Config {
@@ -82,11 +82,13 @@ macro_rules! settings {
             pub known_feature_level: u32,
             /// The memory that this process can use, if known. Not a setting: loading detects it.
             pub memory_limit: Option<MemoryLimit>,
+            /// The kind of container that the node runs in, or empty. Not a setting: the image sets `KV_CONTAINER`.
+            pub container: String,
         }
 
         impl Default for Config {
             fn default() -> Self {
-                Self { $($($key: $default,)+)+ known_feature_level: NEWEST, memory_limit: None }
+                Self { $($($key: $default,)+)+ known_feature_level: NEWEST, memory_limit: None, container: String::new() }
             }
         }
 
@@ -123,7 +125,8 @@ settings! {
     http_listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7101)), socket "ADDRESS", OnRestart,
         "Address to listen on for REST, the console, /metrics, /livez and /readyz";
     http_advertise: String = String::new(), plain "ADDRESS", OnRestart,
-        "HTTP address that clients connect to [default: http-listen]";
+        "HTTP address that clients connect to [default: http-listen, or if that means all addresses, its port at \
+         the host of advertise]";
     http_hosts: Vec<String> = Vec::new(), list "NAMES", OnRestart,
         "Additional host names that REST, the console and the etcd JSON gateway accept in an insecure cluster, \
          comma-separated";

@@ -37,6 +37,52 @@ fn dev_changes_defaults_and_only_a_flag_overrides_its_storage() {
 }
 
 #[test]
+fn an_http_port_on_all_addresses_is_advertised_at_the_host_of_advertise() {
+    let load = |flags: &[&str]| load_from(flags, &[("KV_DATA_DIR", "/data"), ("KV_HTTP_LISTEN", "[::]:8080")]);
+    assert_eq!(load(&["--advertise=db1:7001"]).unwrap().http_advertise, "db1:8080");
+    assert_eq!(load(&["--advertise=[fd00::1]:7001"]).unwrap().http_advertise, "[fd00::1]:8080");
+    assert_eq!(load(&["--advertise=db1:7001", "--http-listen=10.0.0.1:80"]).unwrap().http_advertise, "10.0.0.1:80");
+    assert!(!load(&["--listen=[::]:7001"]).unwrap_err().to_string().contains("http_advertise"));
+}
+
+fn load_in_image(arguments: &[&str]) -> Result<Config, ConfigErrors> {
+    let addresses = [("KV_LISTEN", "[::]:7001"), ("KV_HTTP_LISTEN", "[::]:7101")];
+    load_from(arguments, &[addresses, [("KV_CONTAINER", "docker"), ("KV_DATA_DIR", "/data")]].concat())
+}
+
+#[test]
+fn a_single_node_in_the_image_opens_all_protocols_with_one_flag_and_none_without_it() {
+    for start in ["--dev", "--bootstrap"] {
+        let config = load_in_image(&[start, "--open-to-the-network"]).unwrap();
+        assert_eq!([&config.advertise, &config.http_advertise], ["127.0.0.1:7001", "127.0.0.1:7101"]);
+        assert_eq!(config.redis_listen.unwrap().to_string(), "[::]:6379");
+        assert_eq!(config.etcd_listen[0].address.to_string(), "[::]:2379");
+
+        let errors = load_in_image(&[start]).unwrap_err();
+        assert_eq!(errors.0.len(), 1, "{errors}");
+        assert!(errors.to_string().contains("pass --open-to-the-network"), "{errors}");
+    }
+}
+
+#[test]
+fn the_image_opens_no_port_that_is_disabled_or_belongs_to_a_secure_or_larger_cluster() {
+    for flags in [
+        ["--open-to-the-network", "--redis-listen=", "--etcd-listen="],
+        ["--open-to-the-network", "--advertise=a:7001", "--join=a:7001,b:7001"],
+        ["--open-to-the-network", "--cluster-secret-file", "/secret"],
+    ] {
+        let config = load_in_image(&[&["--bootstrap"], flags.as_slice()].concat()).unwrap();
+        assert!(config.redis_listen.is_none() && config.etcd_listen.is_empty(), "{flags:?}");
+    }
+    for larger in [&["--bootstrap", "--join=a:7001"][..], &["--bootstrap", "--bootstrap-nodes=3"], &[]] {
+        let errors = load_in_image(&[larger, &["--open-to-the-network"]].concat()).unwrap_err();
+        assert!(errors.to_string().contains("advertise: [::]:7001 means every interface"), "{errors}");
+    }
+    let on_a_machine = load_from(&["--dev", "--open-to-the-network", "--listen=[::]:7001", "--advertise=a:7001"], &[]);
+    assert!(on_a_machine.unwrap().etcd_listen.is_empty());
+}
+
+#[test]
 fn a_memory_node_cannot_be_part_of_a_larger_cluster() {
     for flag in ["--join=a:1", "--join-token-file=/token", "--bootstrap-nodes=3"] {
         let errors = load_from(&["--storage=memory", "--bootstrap", flag], &[]).unwrap_err().to_string();
@@ -202,7 +248,8 @@ fn a_budget_above_the_memory_limit_is_kept_with_a_warning() {
     let (config, warnings) = load_with_warnings(&matches, |_| None).unwrap();
     assert_eq!(config.memory_budget(), 1 << 50);
     assert!(warnings.concat().contains("exceeds the memory limit"), "{warnings:?}");
-    assert_eq!(Config { memory_budget: 1 << 30, ..limited_to(1 << 30) }.memory_warning(), None);
+    assert_eq!(Config { memory_budget: 1 << 30, ..limited_to(1280 << 20) }.memory_warning(), None);
+    assert!(limited_to(128 << 20).memory_warning().unwrap().contains("margin of 25%"));
     assert!(limited_to(100 << 20).memory_warning().unwrap().contains("memory.max"));
 }
 
