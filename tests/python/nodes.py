@@ -131,6 +131,15 @@ def kvctl(nodes: Sequence[Node], *arguments: str | Path) -> str:
     return run(BINARIES / "kvctl", "--endpoints", endpoints, *timeout, *arguments, env=nodes[0].env)
 
 
+def problems(nodes: Sequence[Node]) -> set[str]:
+    """The ids of doctor's findings, except notes."""
+    endpoints = ",".join(f"{node.host}:{grpc_port()}" for node in nodes)
+    doctor = [str(BINARIES / "kvctl"), f"--endpoints={endpoints}", f"--timeout={HANG_SECONDS}s", "-o", "json", "doctor"]
+    result = subprocess.run(doctor, env=nodes[0].env, capture_output=True, text=True, timeout=300, check=False)
+    assert result.stdout, result.stderr
+    return {one["problem"] for one in json.loads(result.stdout)["findings"] if one["severity"] != "note"}
+
+
 def await_catalog(nodes: Sequence[Node]) -> None:
     """Waits until all nodes have the newest catalog version. A change waits only briefly for a slow node."""
     newest = 0

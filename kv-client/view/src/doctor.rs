@@ -41,6 +41,7 @@ mod nodes;
 mod old_versions;
 pub mod redis_keyspaces;
 pub mod redis_values;
+mod restarts;
 pub mod restores;
 mod security;
 mod shards;
@@ -53,6 +54,7 @@ mod tenants;
 mod tests;
 mod timestamps;
 pub mod node_commands;
+mod platform;
 
 /// The error of an [`Endpoint`] that timed out.
 pub const NO_ANSWER_IN_TIME: &str = "no answer in time";
@@ -266,6 +268,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
             findings.extend(disks::filling(&cluster));
         }
         findings.extend(nodes::findings(&cluster));
+        findings.extend(restarts::findings(&cluster));
         findings.extend(storage::findings(&cluster));
         findings.extend(jobs::findings(&cluster));
         findings.extend(distance::findings(&cluster));
@@ -445,7 +448,10 @@ fn endpoints(cluster: &ClusterState<'_>) -> Vec<Finding> {
         return findings;
     }
     let members: BTreeSet<&str> = cluster.nodes.values().map(|(node, _)| node.address.as_str()).collect();
-    for endpoint in unreachable.iter().filter(|endpoint| !members.contains(endpoint.address.as_str())) {
+    // Containers are reached at mapped ports of this machine, which are not the nodes' own addresses.
+    let has_containers = cluster.any(|status| !status.container.is_empty());
+    let is_known = |address: &str| members.contains(address) || (has_containers && address.starts_with("127.0.0.1:"));
+    for endpoint in unreachable.iter().filter(|endpoint| !is_known(&endpoint.address)) {
         let what = format!("endpoint {} does not answer and is not a node of this cluster", endpoint.address);
         let found = finding(Severity::Note, "endpoint-unknown", format!("endpoint {}", endpoint.address), what);
         let addresses = members.iter().copied().collect::<Vec<_>>().join(",");

@@ -6,6 +6,7 @@
 //! Not here: replicated metadata (kv-node-catalog); metrics and alerts (kv-node-state).
 
 pub mod refusals;
+pub mod restarts;
 pub mod identity;
 pub mod data_path;
 pub mod telemetry;

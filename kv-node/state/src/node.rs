@@ -43,6 +43,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use kv_node_base::identity::DataDirectory;
 use kv_node_base::log;
+use kv_node_base::restarts;
 use kv_node_base::time::now_ms;
 use kv_raft::failpoint;
 use kv_raft::tasks::SpawnBoxed as _;
@@ -155,6 +156,7 @@ impl Node {
             context.data().close().await;
             failpoint!("stop.log");
             context.log().close().await;
+            restarts::end(&self.shared.directory, &self.shared.unclean_restarts_ms);
             log::info!("stopped");
         })
     }

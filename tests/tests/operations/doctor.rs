@@ -4,6 +4,7 @@
 mod commands;
 mod consumers;
 mod resources;
+mod restarts;
 mod webhook;
 
 use std::collections::BTreeMap;

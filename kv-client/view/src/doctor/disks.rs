@@ -167,6 +167,7 @@ fn finding_of(cluster: &ClusterState<'_>, disk: &LowDisk<'_>, ids: &[u64]) -> Fi
     // List every directory: disks of equal size and usage may still be different disks.
     let paths: Vec<String> = directories.iter().copied().map(crate::text::shell_word).collect();
     let df_command = format!("df -h {}", if directories.contains(&"") { ".".to_owned() } else { paths.join(" ") });
+    let df_command = cluster.beside(status.node_id, &df_command);
     let found = match disk.shortage {
         Shortage::Refuses => {
             let refuse = if is_alone { "refuses writes, because its" } else { "refuse writes, because their" };

@@ -241,7 +241,7 @@ fn no_quorum(cluster: &ClusterState<'_>, shards: &AffectedShards, missing: &[u64
     finding(Severity::Critical, "no-quorum", shards.subject(), what).help(back, start).help(
         "only if they are permanently lost: save the data (docs/troubleshooting.md), stop the survivors, and run this \
          on each; it shows what may be lost, and asks",
-        format!("kv-node unsafe-recover --lost-nodes {} --data-dir DIR{}", lost.join(","), cluster.secret_flag()),
+        cluster.recover(&lost.join(",")),
     )
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use kv_proto::pb::admin::v1::{NodeSilence, NodeState, ReplicaRole, ShardListing};
 use kv_proto::phrases;
 
+use super::platform::Platform;
 use super::shards::is_unavailable;
 use super::{ClusterState, Finding, Severity, finding, replicas_of};
 use crate::human;
@@ -47,6 +48,13 @@ pub(super) fn finding_of(cluster: &ClusterState<'_>, id: u64) -> Finding {
     }
     if ids.is_empty() {
         return found.help("if it does not come back", remove);
+    }
+    // The address of a lost node already belongs to its successor, whose volume must stay.
+    if let Some(node) = node.filter(|_| !is_lost)
+        && matches!(cluster.platform_of(id), Platform::Kubernetes(_) | Platform::Compose(_))
+    {
+        let replace = cluster.join(&node.address, &node.http_address);
+        return found.help("only if its data is permanently lost, give it an empty volume", replace);
     }
     if cluster.has_spare_node(&ids) {
         return found.help("if its data is permanently lost, replace it now", remove);

@@ -72,6 +72,8 @@ pub struct NodeShared {
     pub config: Arc<Config>,
     /// When this process began.
     pub started: Instant,
+    /// When this node last started after a crash, in Unix milliseconds, oldest first.
+    pub unclean_restarts_ms: Vec<u64>,
     /// The catalog as this node knows it.
     pub view: Arc<ArcSwap<CatalogView>>,
     /// The owner of `view`, which also signals new versions.

@@ -21,6 +21,7 @@ use kv_node_base::data_path::DataPath;
 use kv_node_base::identity::{DataDirectory, Identity, IdentityError, Stage, random_id, starts};
 use kv_node_base::log;
 use kv_node_base::open_files::OpenFiles;
+use kv_node_base::restarts;
 use kv_node_base::time::now_ms;
 use kv_node_catalog::current::CurrentCatalog;
 use kv_node_catalog::{Leaders, ShardInfo};
@@ -257,6 +258,8 @@ impl Node {
             etcd_watches: parking_lot::Mutex::default(),
             followed: parking_lot::Mutex::default(),
             backup_runs: super::backup_runs::BackupRuns::default(),
+            // Last, because a start that fails must not make the next one look like a restart after a crash.
+            unclean_restarts_ms: restarts::begin(directory.path(), now_ms()),
         });
         let node = Self {
             transport,

@@ -46,6 +46,8 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         node_id: shared.node().0,
         version: version::current().to_owned(),
         uptime_seconds: shared.started.elapsed().as_secs(),
+        unclean_restarts_ms: shared.unclean_restarts_ms.clone(),
+        container: shared.config.container.clone(),
         resident_bytes: process.resident_bytes,
         processor_seconds: process.cpu_seconds(),
         disk_total_bytes,
