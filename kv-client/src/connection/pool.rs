@@ -469,7 +469,7 @@ impl Node {
                 let began = Instant::now();
                 let opened = match timeout(limit, open(&address, channel, &options, limit, progress)).await {
                     Ok(opened) => opened,
-                    Err(_) => Err(format!("no response within {}", words::limit(limit))),
+                    Err(_) => Err(explain_timeout(&address, limit)),
                 };
                 let (opened, reader) = match opened {
                     Ok((link, reader)) => (Ok(Arc::new(link)), Some(reader)),
@@ -492,6 +492,10 @@ impl Node {
         });
         Connecting { since: Instant::now(), connected }
     }
+}
+
+fn explain_timeout(address: &str, limit: Duration) -> String {
+    kv_net::names::unanswered_lookup(address).unwrap_or_else(|| format!("no response within {}", words::limit(limit)))
 }
 
 fn report(node: &Weak<Node>, opened: &Result<Arc<Link>, String>, took: Duration) {

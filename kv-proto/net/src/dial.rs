@@ -1,5 +1,6 @@
 //! Opens outgoing gRPC connections, with optional TLS and keepalive pings.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::either::Either;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::names;
 use crate::tls::connector::Connector;
 use crate::watchdog::{Watchdog, ping_timeout};
 
@@ -44,20 +46,45 @@ pub struct Pings {
 
 /// A failure to connect. Holds only the root cause, which is the part that a user can act on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct DialError(String);
+#[error("{text}")]
+pub struct DialError {
+    text: String,
+    /// The kind of the root cause, if that is an I/O error.
+    kind: Option<io::ErrorKind>,
+}
+
+impl DialError {
+    /// Whether the host has answered that nothing listens on the port.
+    #[must_use]
+    pub fn is_refused(&self) -> bool {
+        self.kind == Some(io::ErrorKind::ConnectionRefused)
+    }
+
+    /// Whether the name server has answered that the host has no address.
+    #[must_use]
+    pub fn is_unknown_host(&self) -> bool {
+        names::is_unknown_host(&self.text)
+    }
+}
 
 /// Connects to HOST:PORT, or to a URL. The future is boxed, or every caller's crate would compile an HTTP/2 client.
 ///
 /// # Errors
 /// Fails if the address is invalid or the connection is not established in time.
 pub fn dial<'a>(address: &'a str, settings: Settings<'a>) -> BoxFuture<'a, Result<Channel, DialError>> {
-    Box::pin(async move { connect(&endpoint(address, settings)?, settings).await.map_err(|error| innermost(&error)) })
+    Box::pin(async move {
+        connect(&endpoint(address, settings)?, settings).await.map_err(|error| {
+            let error = innermost(&error);
+            let lookup = names::unanswered_lookup(address).filter(|_| error.kind == Some(io::ErrorKind::TimedOut));
+            DialError { text: lookup.unwrap_or(error.text), kind: error.kind }
+        })
+    })
 }
 
 fn endpoint(address: &str, settings: Settings<'_>) -> Result<Endpoint, DialError> {
     let url = if address.contains("://") { address.to_owned() } else { format!("http://{address}") };
-    let endpoint = Endpoint::from_shared(url).map_err(|_| DialError("not an address".to_owned()))?;
+    let endpoint =
+        Endpoint::from_shared(url).map_err(|_| DialError { text: "not an address".to_owned(), kind: None })?;
     let mut endpoint = endpoint.tcp_nodelay(true).tcp_keepalive(Some(TCP_KEEPALIVE));
     if let Some(within) = settings.within {
         endpoint = endpoint.connect_timeout(within);
@@ -123,12 +150,15 @@ mod tcp {
     use std::error::Error;
     use std::io;
 
+    use futures::FutureExt as _;
     use hyper_util::client::legacy::connect::HttpConnector;
+    use hyper_util::client::legacy::connect::dns::Name;
     use tokio_util::either::Either;
     use tonic::transport::{Channel, Endpoint, Uri};
     use tower::ServiceExt as _;
 
     use super::{Settings, TCP_KEEPALIVE, Watch};
+    use crate::names;
     use crate::tls::connector::{Connector, HandshakeError};
 
     pub(super) async fn connect(
@@ -136,10 +166,12 @@ mod tcp {
         settings: Settings<'_>,
         tls: Option<&Connector>,
     ) -> Result<Channel, tonic::transport::Error> {
-        if tls.is_none() && settings.pings.is_none() {
+        if tls.is_none() && settings.pings.is_none() && settings.within.is_none() {
             return endpoint.connect().await;
         }
-        let mut sockets = HttpConnector::new();
+        // The connector sets the port.
+        let resolver = tower::service_fn(|name: Name| names::look_up(name.as_str().to_owned(), 0).boxed());
+        let mut sockets = HttpConnector::new_with_resolver(resolver);
         sockets.set_nodelay(true);
         sockets.set_keepalive(Some(TCP_KEEPALIVE));
         // Divides the time among the addresses of a name.
@@ -174,24 +206,25 @@ async fn connect(endpoint: &Endpoint, settings: Settings<'_>) -> Result<Channel,
     let connector = tower::service_fn(move |uri: tonic::transport::Uri| {
         let watch = watch.clone();
         async move {
-            let host = uri.host().ok_or(std::io::ErrorKind::InvalidInput)?.to_owned();
-            let port = uri.port_u16().ok_or(std::io::ErrorKind::InvalidInput)?;
+            let host = uri.host().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
+            let port = uri.port_u16().ok_or(io::ErrorKind::InvalidInput)?;
             let stream = crate::simulated::connect(host, port).await?;
-            Ok::<_, std::io::Error>(watch.wrap(stream))
+            Ok::<_, io::Error>(watch.wrap(stream))
         }
     });
     endpoint.connect_with_connector(connector).await
 }
 
 /// Returns the root cause of an error, such as "connection refused".
-fn innermost(error: &dyn std::error::Error) -> DialError {
+fn innermost(error: &(dyn std::error::Error + 'static)) -> DialError {
     let mut cause = error;
     while let Some(source) = cause.source() {
         cause = source;
     }
     let text = cause.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
-    DialError(if text.starts_with("Connection") { text.to_lowercase() } else { text.to_owned() })
+    let text = if text.starts_with("Connection") { text.to_lowercase() } else { text.to_owned() };
+    DialError { text, kind: cause.downcast_ref::<io::Error>().map(io::Error::kind) }
 }
 
 #[cfg(all(test, not(feature = "sim")))]
@@ -206,6 +239,7 @@ mod tests {
         let free = socket.local_addr().unwrap();
         let why = async |address: &str| dial(address, Settings::default()).await.unwrap_err().to_string();
         assert_eq!(why(&free.to_string()).await, "connection refused");
+        assert!(dial(&free.to_string(), Settings::default()).await.unwrap_err().is_refused());
         assert_eq!(why("a host").await, "not an address");
     }
 }

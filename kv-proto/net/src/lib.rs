@@ -3,8 +3,8 @@
 //! Not here: application protocols; connection limits (kv-node, connections); reconnecting (kv-client, kv-raft).
 
 pub mod compression;
-pub mod names;
 pub mod dial;
+pub mod names;
 pub mod listen;
 #[cfg(feature = "sim")]
 pub mod simulated;
