@@ -6,6 +6,7 @@
 //!
 //! Not here: workloads (load) and the checks of their results (kv-checkers).
 
+pub mod named;
 pub mod rolling;
 pub mod replicas;
 pub mod data_files;

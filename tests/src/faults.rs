@@ -1,7 +1,8 @@
-//! Fault injection: broken networks, disks and clocks, CPU limits, and a server that violates the guarantees.
+//! Fault injection: broken networks, DNS, disks and clocks, CPU limits, and a server that violates the guarantees.
 
 pub mod lying;
 pub mod network;
+pub mod dns;
 pub mod disk;
 pub mod image;
 pub mod bad_disk;

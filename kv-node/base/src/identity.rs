@@ -209,6 +209,12 @@ impl DataDirectory {
         self.path.join("starts.json")
     }
 
+    /// The file with the IP addresses at which the other members have last answered.
+    #[must_use]
+    pub fn addresses_file(&self) -> DataPath {
+        self.path.join("addresses.json")
+    }
+
     /// Returns the path of the identity file.
     #[must_use]
     pub fn identity_file(&self) -> DataPath {

@@ -217,12 +217,17 @@ fn may_observe(node: &NodeShared, headers: &HeaderMap, is_plaintext: bool) -> Re
 }
 
 async fn readyz(State(status): State<Arc<Status>>, Query(query): Query<HashMap<String, String>>) -> Response {
-    let needs_quorum = match query.get("quorum").map(String::as_str) {
-        None | Some("false" | "0") => false,
-        Some("true" | "1" | "") => true,
-        Some(_) => return (StatusCode::BAD_REQUEST, "quorum must be true or false\n").into_response(),
+    let flag = |name: &str| match query.get(name).map(String::as_str) {
+        None | Some("false" | "0") => Ok(false),
+        Some("true" | "1" | "") => Ok(true),
+        Some(_) => Err(format!("{name} must be true or false\n")),
+    };
+    let (needs_quorum, needs_rejoin) = match (flag("quorum"), flag("rejoined")) {
+        (Ok(quorum), Ok(rejoined)) => (quorum, rejoined),
+        (Err(why), _) | (_, Err(why)) => return (StatusCode::BAD_REQUEST, why).into_response(),
     };
     let mut checks = status.readiness.report();
+    checks.extend(needs_rejoin.then(|| ("rejoined", status.readiness.rejoined())));
     match status.node.get() {
         None => checks.push(("listener", Check::Failed("it does not serve requests yet".to_owned()))),
         Some(node) => checks.extend(needs_quorum.then(|| ("quorum", quorum::check(node)))),

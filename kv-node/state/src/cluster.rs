@@ -6,3 +6,4 @@ pub mod editor;
 pub mod locator;
 pub mod host;
 pub mod peers;
+pub mod address_book;

@@ -8,6 +8,7 @@
 pub mod monitors;
 pub mod audit_handover;
 mod audit_events;
+mod rejoin;
 pub mod catch_up;
 pub mod quorum;
 pub mod secret_check;
@@ -64,7 +65,7 @@ pub struct Node {
     shared: Arc<NodeShared>,
     transport: Transport,
     /// Held until the last file is closed.
-    _directory: DataDirectory,
+    directory: DataDirectory,
     controller: TaskGroup,
     background: TaskGroup,
 }

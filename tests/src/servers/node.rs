@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::ErrorKind;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -38,6 +39,7 @@ pub(super) fn worker_threads() -> usize {
 pub struct NodeProcess {
     number: usize,
     directory: PathBuf,
+    host: Ipv4Addr,
     grpc_port: u16,
     http_port: u16,
     preload: Option<PathBuf>,
@@ -59,6 +61,7 @@ impl NodeProcess {
         let node = Self {
             number,
             directory,
+            host: Ipv4Addr::LOCALHOST,
             grpc_port: free_port()?,
             http_port: free_port()?,
             preload: None,
@@ -195,6 +198,17 @@ impl NodeProcess {
         [self.grpc_port, self.http_port]
     }
 
+    /// Sets the loopback address to listen on. Takes effect at the next [`NodeProcess::configure`].
+    pub fn set_host(&mut self, host: Ipv4Addr) {
+        self.host = host;
+    }
+
+    /// The loopback address that the node listens on.
+    #[must_use]
+    pub fn host(&self) -> Ipv4Addr {
+        self.host
+    }
+
     /// Sets the advertised address. Takes effect at the next [`NodeProcess::configure`].
     pub fn advertise(&mut self, address: String) {
         self.advertised = Some(address);
@@ -209,13 +223,13 @@ impl NodeProcess {
     /// The gRPC address that the node listens on.
     #[must_use]
     pub fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.grpc_port)
+        format!("{}:{}", self.host, self.grpc_port)
     }
 
     /// The HTTP address.
     #[must_use]
     pub fn http_address(&self) -> String {
-        format!("127.0.0.1:{}", self.http_port)
+        format!("{}:{}", self.host, self.http_port)
     }
 
     /// The data directory.

@@ -1,7 +1,8 @@
 //! Readiness of a new three-node cluster implies fault tolerance: once it reports ready, any one node may fail.
 //!
 //! Nodes that are started one by one, each after the previous one is ready, still form a cluster. A node without
-//! the cluster secret is not ready, and load balancers can tell that a node has no quorum.
+//! the cluster secret is not ready, and load balancers can tell that a node has no quorum. Orchestrators can tell that
+//! a node has not rejoined its cluster.
 
 use std::fs;
 
@@ -17,11 +18,13 @@ use kv_tests::servers::node::NodeProcess;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 
+const REJOINED: &str = "/readyz?rejoined";
+
 async fn ready(node: &NodeProcess) -> Result<()> {
     await_probe(node, "/readyz", 200, "ok").await
 }
 
-async fn await_probe(node: &NodeProcess, path: &str, code: u16, text: &str) -> Result<()> {
+pub(super) async fn await_probe(node: &NodeProcess, path: &str, code: u16, text: &str) -> Result<()> {
     wait::until(&format!("{path} of node {} to return {code}", node.number()), HANG_TIMEOUT, || async {
         let (status, body) = http::get(&node.http_address(), path).await?;
         ensure!(status == code && body.contains(text), "{status}: {body}");
@@ -110,6 +113,46 @@ async fn only_the_quorum_probe_fails_on_a_node_without_a_majority() -> Result<()
     cluster.node(2).resume()?;
     await_probe(cluster.node(1), PROBE, 200, "ok").await?;
     cluster.finish_storm().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_has_reached_no_peer_since_its_start_has_not_rejoined() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(1)).await?;
+    ensure!(http::get(&cluster.node(1).http_address(), "/readyz?rejoined=ture").await?.0 == 400);
+    await_probe(cluster.node(1), REJOINED, 200, "ok").await?;
+    cluster.node_mut(3).kill().await?;
+    cluster.node(2).pause()?;
+    await_probe(cluster.node(1), "/readyz?quorum=true", 503, "[-] quorum").await?;
+    ensure!(http::get(&cluster.node(1).http_address(), REJOINED).await?.0 == 200, "a later outage does not count");
+
+    cluster.node(1).pause()?;
+    cluster.node_mut(3).start().await?;
+    ready(cluster.node(3)).await?;
+    await_probe(cluster.node(3), REJOINED, 503, "[-] rejoined: it has had no contact with nodes 1 and 2").await?;
+    // A quorum is enough.
+    cluster.node(1).resume()?;
+    await_probe(cluster.node(3), REJOINED, 200, "ok").await?;
+    cluster.discard().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: waits until the other nodes count as down"]
+async fn the_first_node_of_a_cluster_that_is_down_does_not_wait_for_the_others() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(1)).await?;
+    cluster.kill_all().await?;
+    cluster.node_mut(3).start().await?;
+    await_probe(cluster.node(3), REJOINED, 503, "[-] rejoined: the cluster is down").await?;
+    await_probe(cluster.node(3), "/readyz?rejoined&verbose", 200, "[!] rejoined: the cluster is down").await?;
+
+    // A peer that hangs may be one that only this node cannot reach.
+    cluster.node(3).pause()?;
+    cluster.node_mut(2).start().await?;
+    await_probe(cluster.node(2), REJOINED, 503, "it has had no contact with nodes 1 and 3").await?;
+    cluster.node(3).resume()?;
+    for number in [2, 3] {
+        await_probe(cluster.node(number), "/readyz?rejoined&verbose", 200, "[+] rejoined").await?;
+    }
+    cluster.discard().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,6 +3,8 @@
 //! A stopping node closes its port and transfers its leaderships before it exits, so no request fails or waits for an
 //! election. A restarted cluster has all its data, and needs only one election per shard.
 
+mod dns;
+
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};

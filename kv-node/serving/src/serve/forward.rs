@@ -56,7 +56,7 @@ impl Server {
             onward(request.clone(), cluster, deadline)
         };
         let may_resend = || has_session || !may_be_applied.load(Ordering::Relaxed);
-        let connection = self.shared.pool.get(address);
+        let connection = self.shared.peers.connection(address);
         let answer = tokio::select! {
             biased;
             answer = connection.call_for_tenant(*tenant, self.shared.cluster_id(), message, deadline) => Some(answer),

@@ -5,6 +5,7 @@
 //!
 //! Not here: admitting a node (kv-node-planner).
 
+pub mod addresses;
 pub mod bootstrap;
 pub mod members;
 pub mod seeds;

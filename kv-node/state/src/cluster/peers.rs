@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use kv_client::connection::ConnectionError;
-use kv_client::connection::NodePool;
+use kv_client::connection::{NodeConnection, NodePool};
 use kv_net::dial::{DialError, Settings, dial};
 use kv_net::tls::connector::Connector;
 use kv_node_base::config::Config;
@@ -32,6 +32,7 @@ use tokio::time::Instant;
 use tonic::Request;
 use tonic::transport::Channel;
 
+use super::address_book::AddressBook;
 use crate::unary;
 
 /// Timeout of a status request: longer than a disk's garbage collection stall, but short enough for interactive use.
@@ -44,12 +45,25 @@ pub struct Peers {
     view: Arc<ArcSwap<CatalogView>>,
     own: Arc<LocalAddresses>,
     tls: Opaque<Connector>,
+    address_book: Arc<AddressBook>,
+}
+
+/// Why the node at an address has not identified itself.
+#[derive(Debug, thiserror::Error)]
+pub enum ProbeError {
+    /// There is no connection.
+    #[error(transparent)]
+    Dial(DialError),
+    /// The call has failed.
+    #[error(transparent)]
+    Call(ServiceError),
 }
 
 /// This node's advertised and local addresses. The advertised one may be routable only from outside.
 struct LocalAddresses {
     advertised: String,
     local: String,
+    listen: String,
 }
 
 impl LocalAddresses {
@@ -59,16 +73,28 @@ impl LocalAddresses {
         if local.ip().is_unspecified() {
             local.set_ip(Ipv4Addr::LOCALHOST.into());
         }
-        Self { advertised: config.advertise.clone(), local: local.to_string() }
+        Self { advertised: config.advertise.clone(), local: local.to_string(), listen: config.listen.to_string() }
     }
 }
 
 impl Peers {
     /// Creates a client that uses this connection pool and the catalog's addresses.
     #[must_use]
-    pub fn new(pool: NodePool, view: Arc<ArcSwap<CatalogView>>, config: &Config, tls: &Connector) -> Self {
+    pub fn new(
+        pool: NodePool,
+        view: Arc<ArcSwap<CatalogView>>,
+        config: &Config,
+        tls: &Connector,
+        address_book: AddressBook,
+    ) -> Self {
         let own = Arc::new(LocalAddresses::of(config));
-        Self { pool: Opaque::new(pool), view, own, tls: Opaque::new(tls.clone()) }
+        Self { pool: Opaque::new(pool), view, own, tls: Opaque::new(tls.clone()), address_book: Arc::new(address_book) }
+    }
+
+    /// Returns the IP addresses of the members that advertise a DNS name.
+    #[must_use]
+    pub fn address_book(&self) -> &Arc<AddressBook> {
+        &self.address_book
     }
 
     /// Returns a member's address.
@@ -89,7 +115,7 @@ impl Peers {
         let channel = if request.token.is_empty() {
             self.channel(address, within).await?
         } else {
-            self.unpooled_channel(address, within).await?
+            self.unpooled_channel(address, within).await.map_err(|error| not_ready(error.to_string(), within))?
         };
         call_on(channel, request, within).await
     }
@@ -101,14 +127,20 @@ impl Peers {
         address: &str,
         hello: Option<Hello>,
         within: Duration,
-    ) -> Result<IntroduceResponse, ServiceError> {
-        call_on(self.unpooled_channel(address, within).await?, IntroduceRequest { hello }, within).await
+    ) -> Result<IntroduceResponse, ProbeError> {
+        let channel = self.unpooled_channel(address, within).await.map_err(ProbeError::Dial)?;
+        let request = IntroduceRequest { hello, listen_address: self.own.listen.clone() };
+        call_on(channel, request, within).await.map_err(ProbeError::Call)
     }
 
-    async fn unpooled_channel(&self, address: &str, within: Duration) -> Result<Channel, ServiceError> {
-        let unreachable = |error: DialError| not_ready(error.to_string(), within);
+    /// Identifies the node that calls to a member's advertised address reach.
+    pub async fn probe(&self, advertised: &str, within: Duration) -> Result<IntroduceResponse, ProbeError> {
+        self.introduce(&self.address_book.dialled(advertised), None, within).await
+    }
+
+    async fn unpooled_channel(&self, address: &str, within: Duration) -> Result<Channel, DialError> {
         let settings = Settings { within: Some(within), tls: Some(&self.tls), ..Default::default() };
-        dial(address, settings).await.map_err(unreachable)
+        dial(address, settings).await
     }
 
     /// Fetches a newer catalog, long-polling for up to `request.wait_ms`.
@@ -118,7 +150,7 @@ impl Peers {
         request: FetchCatalogRequest,
     ) -> Result<FetchCatalogResponse, ServiceError> {
         let within = Duration::from_millis(u64::from(request.wait_ms)) + STATUS_TIMEOUT;
-        self.request(node, request, within).await
+        self.request(node, FetchCatalogRequest { listen_address: self.own.listen.clone(), ..request }, within).await
     }
 
     /// Executes a controller step at a shard's leader.
@@ -185,11 +217,17 @@ impl Peers {
     /// Returns a pooled connection to an address.
     pub async fn channel(&self, address: &str, within: Duration) -> Result<Channel, ServiceError> {
         let unreachable = |error: ConnectionError| not_ready(error.to_string(), Duration::from_millis(200));
-        self.pool.get(self.dialled(address)).fresh_channel(Instant::now() + within).await.map_err(unreachable)
+        let address = if address == self.own.advertised { &self.own.local } else { address };
+        self.connection(address).fresh_channel(Instant::now() + within).await.map_err(unreachable)
     }
 
-    fn dialled<'a>(&'a self, address: &'a str) -> &'a str {
-        if address == self.own.advertised { &self.own.local } else { address }
+    /// Returns the pool's connection to another member's advertised address.
+    #[must_use]
+    pub fn connection(&self, advertised: &str) -> NodeConnection {
+        match self.address_book.verified(advertised) {
+            Some((address, _)) => self.pool.get(&address.to_string()),
+            None => self.pool.get(advertised),
+        }
     }
 }
 

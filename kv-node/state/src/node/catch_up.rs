@@ -27,8 +27,8 @@ const CHECK: &str = "replicas";
 
 /// Bounds of the exponential backoff between polls. Most restarts catch up at once, and each poll makes all nodes list
 /// their replicas.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(50);
+pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Polls for which a shard is still waited for after its leader disappears, to bridge an election.
 const SILENT_ROUNDS_MAX: u64 = 10;
@@ -66,12 +66,12 @@ async fn caught_up(shared: &NodeShared) {
 
 /// A replica of this node, and the last index that it holds.
 #[derive(Clone, Copy, Debug)]
-struct LocalReplica {
+pub(super) struct LocalReplica {
     replica_id: u64,
     index: u64,
 }
 
-fn own(shared: &NodeShared, shard: ShardId) -> Option<LocalReplica> {
+pub(super) fn own(shared: &NodeShared, shard: ShardId) -> Option<LocalReplica> {
     match shared.host.replica(shard).map(|replica| replica.standing()) {
         Some(state) if state.quarantined => None,
         Some(state) => Some(LocalReplica { replica_id: state.replica.0, index: state.last.max(state.applied) }),
@@ -85,7 +85,7 @@ fn own(shared: &NodeShared, shard: ShardId) -> Option<LocalReplica> {
 /// The versions and commit indexes that peers first reported. A target that advanced with new writes might never be
 /// reached.
 #[derive(Debug, Default)]
-struct CatchUpTargets {
+pub(super) struct CatchUpTargets {
     /// An older catalog may lack shards, and the nodes that lead them.
     catalog_version: Option<u64>,
     shards: BTreeMap<u64, ShardTarget>,
@@ -102,7 +102,7 @@ struct ShardTarget {
 
 impl CatchUpTargets {
     /// Records the responses of one round.
-    fn learn<'a>(&mut self, others: impl Iterator<Item = &'a NodeStatus> + Clone) {
+    pub(super) fn learn<'a>(&mut self, others: impl Iterator<Item = &'a NodeStatus> + Clone) {
         self.round += 1;
         let newest = others.clone().map(|node| node.catalog_version).max();
         // Never wait for a version that no reachable node has.
@@ -115,8 +115,17 @@ impl CatchUpTargets {
         self.shards.retain(|_, goal| self.round - goal.heard <= SILENT_ROUNDS_MAX);
     }
 
+    /// Whether another node has recently reported that it leads a shard.
+    pub(super) fn has_leader(&self, shard: ShardId) -> bool {
+        self.shards.contains_key(&shard.0)
+    }
+
     /// Describes how far this node is behind; `None` if it has caught up.
-    fn missing(&self, catalog_version: u64, own: impl Fn(ShardId) -> Option<LocalReplica>) -> Option<String> {
+    pub(super) fn missing(
+        &self,
+        catalog_version: u64,
+        own: impl Fn(ShardId) -> Option<LocalReplica>,
+    ) -> Option<String> {
         if Some(catalog_version) < self.catalog_version {
             return Some("other nodes have a newer catalog".to_owned());
         }

@@ -160,6 +160,9 @@ async fn ask(shared: &Arc<NodeShared>, node: NodeId, wait_ms: u32) -> bool {
         takes_difference: true,
         followed_shards: shared.followed.lock().clone(),
         have_replicas_version,
+        unreached_node_ids: unreached(shared),
+        // `Peers` sets it.
+        listen_address: String::new(),
     };
     let fetch = |request| async move {
         let response = shared.peers.fetch_catalog(node, request).await?;
@@ -173,6 +176,12 @@ async fn ask(shared: &Arc<NodeShared>, node: NodeId, wait_ms: u32) -> bool {
             for NodeAddress { node_id, address } in response.moved {
                 if !transport.alive(NodeId(node_id)) {
                     shared.current.found(NodeId(node_id), &address);
+                }
+            }
+            let view = shared.view.load();
+            for NodeAddress { node_id, address } in response.reached_at {
+                if let (Some(name), Ok(address)) = (view.address(NodeId(node_id)), address.parse()) {
+                    shared.peers.address_book().add_hint(name, address);
                 }
             }
             true
@@ -213,6 +222,12 @@ where
         current.publish(catalog).await;
     }
     Ok(response)
+}
+
+/// Returns the members to which this node's link is down.
+fn unreached(shared: &NodeShared) -> Vec<u64> {
+    let peers = shared.host.context().transport().peers();
+    peers.into_iter().filter(|peer| !peer.connected).map(|peer| peer.node.0).collect()
 }
 
 fn others(shared: &NodeShared) -> Vec<NodeId> {

@@ -91,10 +91,14 @@ async fn finish_rotation(shared: &Arc<NodeShared>) -> io::Result<Vec<u64>> {
     }
     let secrets = shared.keyring.secrets();
     // A new connection is needed, because an open one may have been authenticated with a removed secret.
-    let connect = async |node| shared.peers.introduce(&shared.peers.address(node)?, None, STATUS_TIMEOUT).await;
+    let connect = async |node| {
+        let answer = shared.peers.probe(&shared.peers.address(node).ok()?, STATUS_TIMEOUT).await.ok()?;
+        // Another node may have taken over the address.
+        (answer.instance_id == shared.view.load().node(node)?.instance_id).then_some(())
+    };
     let others = other_members(shared);
     let answers = join_all(others.iter().copied().map(connect)).await;
-    let unconfirmed = others.iter().zip(answers).filter(|(_, answer)| answer.is_err());
+    let unconfirmed = others.iter().zip(answers).filter(|(_, answer)| answer.is_none());
     let unconfirmed: Vec<u64> = unconfirmed.map(|(node, _)| node.0).collect();
     if unconfirmed.is_empty() {
         let retire = move |shared: &NodeShared| {

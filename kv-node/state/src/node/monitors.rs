@@ -1,5 +1,5 @@
 //! Starts the periodic jobs that a server process runs, but a simulated node does not: they watch the disk and the key
-//! files, record activity and export traces.
+//! files, record activity, export traces, and report when the node has rejoined its cluster.
 //!
 //! Not here: the jobs that every node runs (`start`).
 
@@ -12,7 +12,7 @@ use kv_raft::tasks::SpawnBoxed as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{Node, disk, forecast, full_disks, history, spans};
+use super::{Node, disk, forecast, full_disks, history, rejoin, spans};
 use crate::security::keyring::Keyring;
 
 /// Spawns the jobs on `watchers`. The caller cancels `serving` when the shutdown begins, and `cancel` when it ends.
@@ -26,6 +26,7 @@ pub fn spawn(
     let shared = Arc::clone(node.shared());
     let config = Arc::clone(&shared.config);
     let readiness = Arc::clone(&shared.readiness);
+    watchers.spawn_boxed(supervise("rejoin check", Arc::clone(&shared), serving.clone(), rejoin::follow));
     watchers.spawn_boxed(supervise("disk forecast", Arc::clone(&shared), serving.clone(), forecast::follow));
     watchers.spawn_boxed(supervise("trace export", Arc::clone(&shared), serving.clone(), spans::export));
     watchers.spawn_boxed(supervise("activity", Arc::clone(&shared), serving.clone(), history::follow));

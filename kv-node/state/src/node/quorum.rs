@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use kv_node_catalog::CatalogView;
 use kv_proto::ids::NodeId;
 
 use super::shared::NodeShared;
@@ -17,17 +18,24 @@ use crate::observe::readiness::Check;
 /// Checks that this node reaches enough other nodes to serve writes and linearizable reads.
 #[must_use]
 pub fn check(shared: &NodeShared) -> Check {
-    let view = shared.view.load();
+    check_reach(&shared.view.load(), shared.node(), &linked(shared))
+}
+
+/// Returns this node, and the live nodes to which its link is up.
+pub(super) fn linked(shared: &NodeShared) -> BTreeSet<NodeId> {
     let transport = shared.host.context().transport();
     let linked = transport.peers().into_iter().filter(|peer| peer.connected && transport.alive(peer.node));
-    let reached: BTreeSet<NodeId> = linked.map(|peer| peer.node).chain([shared.node()]).collect();
+    linked.map(|peer| peer.node).chain([shared.node()]).collect()
+}
+
+/// Checks that the nodes in `reached`, which include the node `own`, can serve writes and linearizable reads.
+pub(super) fn check_reach(view: &CatalogView, own: NodeId, reached: &BTreeSet<NodeId>) -> Check {
     let members = view.members().count();
     let reached_members = view.members().filter(|node| reached.contains(&NodeId(node.node_id))).count();
     if reached_members == members {
         return Check::Passed;
     }
-    let served =
-        view.shards().filter(|shard| no_quorum(shard, shared.node(), |node| reached.contains(&node)).is_none());
+    let served = view.shards().filter(|shard| no_quorum(shard, own, |node| reached.contains(&node)).is_none());
     Reach { reached_members, members, served_shards: served.count(), shards: view.shards().count() }.check()
 }
 

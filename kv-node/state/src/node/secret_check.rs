@@ -20,7 +20,7 @@ use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
-use crate::cluster::peers::STATUS_TIMEOUT;
+use crate::cluster::peers::{ProbeError, STATUS_TIMEOUT};
 use crate::observe::readiness::Check;
 
 const CHECK: &str = "secret";
@@ -70,7 +70,12 @@ async fn until_accepted(shared: &NodeShared) {
 async fn connect(shared: &NodeShared, node: NodeId) -> Result<(), ServiceError> {
     let address = shared.peers.address(node)?;
     // The outer timeout must come first, because that of a call looks like a broken connection.
-    let call = || shared.peers.introduce(&address, None, 2 * STATUS_TIMEOUT);
+    let call = || async {
+        shared.peers.probe(&address, 2 * STATUS_TIMEOUT).await.map_err(|error| match error {
+            ProbeError::Dial(error) => not_ready(error.to_string(), RETRY_INTERVAL),
+            ProbeError::Call(error) => error,
+        })
+    };
     let calls = async {
         match call().await {
             // A peer that has just stopped breaks one connection, but completes no further handshake.

@@ -55,10 +55,12 @@ use super::shared::NodeShared;
 use super::{Node, TaskGroup};
 use super::{key_upkeep, rewrites, settings, tenants};
 use crate::admission::Admission;
+use crate::cluster::address_book::AddressBook;
 use crate::cluster::controller::run::Controller;
 use crate::cluster::editor::Editor;
 use crate::cluster::host::Host;
 use crate::cluster::locator::LeaderLocator;
+use crate::cluster::membership::addresses;
 use crate::cluster::membership::bootstrap::{self, FIRST_NODE};
 use crate::cluster::membership::members::Members;
 use crate::cluster::peers::Peers;
@@ -147,7 +149,8 @@ impl Node {
         options.user_agent = NODE_AGENT.to_owned();
         options.tls = keyring.connector().clone();
         let pool = NodePool::new(options);
-        let peers = Peers::new(pool.clone(), Arc::clone(current.view()), &config, keyring.connector());
+        let address_book = AddressBook::open(&directory.addresses_file());
+        let peers = Peers::new(pool.clone(), Arc::clone(current.view()), &config, keyring.connector(), address_book);
         let entry = JoinContext {
             config: &config,
             keyring: &keyring,
@@ -179,7 +182,9 @@ impl Node {
             clock.set_basis(TimeBasis::Unknown);
         }
         kv_node_base::time::install(&clock);
-        let transport = transport(&identity, &config, &keyring, past, &current, &clock, &raft_metrics);
+        let peer_directory =
+            PeerDirectory { current: Arc::clone(&current), address_book: Arc::clone(peers.address_book()) };
+        let transport = transport(&identity, &config, &keyring, past, peer_directory, &clock, &raft_metrics);
         if !is_new && identity.stage == Stage::Member {
             entry.rejoin(&identity, &transport, early).await?;
         }
@@ -261,13 +266,8 @@ impl Node {
             // Last, because a start that fails must not make the next one look like a restart after a crash.
             unclean_restarts_ms: restarts::begin(directory.path(), now_ms()),
         });
-        let node = Self {
-            transport,
-            _directory: directory,
-            controller: TaskGroup::default(),
-            background: TaskGroup::default(),
-            shared,
-        };
+        let node =
+            Self { transport, directory, controller: TaskGroup::default(), background: TaskGroup::default(), shared };
         node.begin(changed);
         node.shared.audit.record(Trail::Cluster, Event::of_node(now_ms(), "Start"));
         log::info!(node = %node.shared.node(), cluster = node.shared.cluster_id(), "node started");
@@ -303,7 +303,8 @@ impl Node {
         self.background.supervise("settings", Arc::clone(shared), settings::follow);
         self.background.spawn(|cancel| follow_mode(Arc::clone(shared), cancel));
         self.background.supervise("announcement", Arc::clone(shared), announce::run);
-        self.background.supervise("member discovery", Arc::clone(shared), look_for_members);
+        let state = (Arc::clone(shared), self.directory.addresses_file());
+        self.background.supervise("member discovery", state, look_for_members);
     }
 }
 
@@ -327,8 +328,8 @@ async fn follow_mode(shared: Arc<NodeShared>, cancel: CancellationToken) {
     }
 }
 
-/// Finds members whose address differs from the catalog's.
-async fn look_for_members(shared: Arc<NodeShared>, cancel: CancellationToken) {
+/// Finds members whose address differs from the catalog's, or from that in DNS.
+async fn look_for_members((shared, addresses_file): (Arc<NodeShared>, DataPath), cancel: CancellationToken) {
     let members = Members {
         identity: &shared.identity,
         config: &shared.config,
@@ -336,7 +337,8 @@ async fn look_for_members(shared: Arc<NodeShared>, cancel: CancellationToken) {
         current: &shared.current,
         transport: shared.host.context().transport(),
     };
-    members.follow(&cancel).await;
+    let follow_addresses = cancel.run_until_cancelled(addresses::follow(members, &addresses_file));
+    futures::future::join(members.follow(&cancel), follow_addresses).await;
 }
 
 fn identity(directory: &DataDirectory, config: &Config) -> Result<Identity, StartError> {
@@ -449,7 +451,7 @@ fn transport(
     config: &Config,
     keyring: &Keyring,
     past: KnownStarts,
-    current: &Arc<CurrentCatalog>,
+    directory: PeerDirectory,
     clock: &Clock,
     metrics: &Arc<RaftMetrics>,
 ) -> Transport {
@@ -464,6 +466,5 @@ fn transport(
         tls: keyring.connector().clone(),
         compression: config.compression,
     };
-    let directory = Arc::new(PeerDirectory(Arc::clone(current)));
-    Transport::new(config, directory, Registry::new(), clock.clone(), Arc::clone(metrics))
+    Transport::new(config, Arc::new(directory), Registry::new(), clock.clone(), Arc::clone(metrics))
 }

@@ -25,6 +25,8 @@ pub enum Check {
 pub struct Readiness {
     checks: RwLock<BTreeMap<&'static str, Check>>,
     changed: Notify,
+    /// The result of the check that only `/readyz?rejoined` includes.
+    rejoined: RwLock<Option<Check>>,
 }
 
 impl Readiness {
@@ -44,6 +46,17 @@ impl Readiness {
     pub fn set_if_new(&self, name: &'static str, check: Check) {
         self.checks.write().entry(name).or_insert(check);
         self.changed.notify_one();
+    }
+
+    /// Sets the result of the additional check of `/readyz?rejoined`.
+    pub fn set_rejoined(&self, check: Check) {
+        *self.rejoined.write() = Some(check);
+    }
+
+    /// Returns the result of the additional check of `/readyz?rejoined`, which fails until it is set.
+    #[must_use]
+    pub fn rejoined(&self) -> Check {
+        self.rejoined.read().clone().unwrap_or_else(|| Check::Failed("it has not reached the cluster yet".to_owned()))
     }
 
     /// Whether there is at least one check and none fails.

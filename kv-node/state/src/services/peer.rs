@@ -70,6 +70,15 @@ impl PeerApi {
         Self { shared }
     }
 
+    /// Records where a calling member may be reached if its name does not lead to it.
+    fn note_caller<T>(&self, request: &Request<T>, cluster_id: &str, node: u64, listen_address: &str) {
+        let view = self.shared.view.load();
+        let name = view.address(NodeId(node)).filter(|_| cluster_id == self.shared.cluster_id());
+        if let (Some(name), Some(source)) = (name, Peer::ip(request.extensions().get())) {
+            self.shared.peers.address_book().note_caller(name, source, listen_address);
+        }
+    }
+
     fn check_cluster(&self, theirs: &str) -> Result<(), ServiceError> {
         let ours = self.shared.cluster_id();
         if theirs.is_empty() || theirs == ours {
@@ -200,7 +209,12 @@ impl PeerApi {
         replicas.retain(|replica| replica.is_leader() || !replica.is_hibernated());
         let view = self.shared.view.load();
         let moved = view.moved().map(|(node, address)| NodeAddress { node_id: node.0, address: address.to_owned() });
+        let reached_at = |node_id: &u64| {
+            let (address, _) = self.shared.peers.address_book().verified(view.address(NodeId(*node_id))?)?;
+            Some(NodeAddress { node_id: *node_id, address: address.to_string() })
+        };
         Ok(FetchCatalogResponse {
+            reached_at: request.unreached_node_ids.iter().take(view.members().count()).filter_map(reached_at).collect(),
             led: replicas.iter().filter_map(|replica| led_shard(replica)).collect(),
             replicas_version: version,
             moved: moved.collect(),
@@ -400,6 +414,9 @@ impl PeerService for PeerApi {
     }
 
     async fn introduce(&self, request: Request<IntroduceRequest>) -> Result<Response<IntroduceResponse>, Status> {
+        if let IntroduceRequest { hello: Some(hello), listen_address } = request.get_ref() {
+            self.note_caller(&request, &hello.cluster_id, hello.from_node_id, listen_address);
+        }
         let transport = self.shared.host.context().transport();
         Ok(Response::new(members::answer(&self.shared.identity, transport, request.get_ref())))
     }
@@ -408,6 +425,8 @@ impl PeerService for PeerApi {
         &self,
         request: Request<FetchCatalogRequest>,
     ) -> Result<Response<FetchCatalogResponse>, Status> {
+        let FetchCatalogRequest { cluster_id, from_node_id, listen_address, .. } = request.get_ref();
+        self.note_caller(&request, cluster_id, *from_node_id, listen_address);
         Ok(Response::new(self.newer(request.get_ref()).await?))
     }
 

@@ -2,7 +2,8 @@
 //! or runs on an outdated copy of its data directory.
 //!
 //! The node tries the addresses in the catalog and in its `join` setting, since all nodes may have changed their
-//! addresses at once. Peers are recognized by the instance id in their response, not by their address.
+//! addresses at once. At its start, it also tries the IP addresses that it remembers for the members' names. Peers are
+//! recognized by the instance id in their response, not by their address.
 //!
 //! Invariants: a member starts no replica until every reachable peer accepts it; unreachable peers are not waited for;
 //! nothing here needs a leader.
@@ -11,6 +12,7 @@
 //! (`node::start`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -26,7 +28,8 @@ use kv_raft::transport::Transport;
 use tokio_util::sync::CancellationToken;
 
 use super::JoinError;
-use crate::cluster::peers::Peers;
+use crate::cluster::address_book::Source;
+use crate::cluster::peers::{Peers, ProbeError};
 
 /// Default advice for a process that its peers reject.
 const EMPTY_DIRECTORY_HELP: &str = "start it with an empty data directory, and it joins as a new node";
@@ -90,7 +93,11 @@ impl Introductions {
 impl Members<'_> {
     /// Introduces this process to all members, at all their known addresses.
     pub async fn ask_all(&self, cancel: &CancellationToken) -> Result<Introductions, JoinError> {
-        cancel.run_until_cancelled(self.ask(self.addresses(|_| true).await)).await.ok_or(JoinError::Stopped)
+        let view = self.current.load();
+        let remembered = view.members().flat_map(|node| self.peers.address_book().candidates(&node.address));
+        let mut addresses: BTreeSet<String> = remembered.map(|address| address.to_string()).collect();
+        addresses.extend(self.addresses(|_| true).await);
+        cancel.run_until_cancelled(self.ask(addresses)).await.ok_or(JoinError::Stopped)
     }
 
     /// Repeats the introductions until no reachable node rejects this process. A rejection for outdated data stands
@@ -143,8 +150,7 @@ impl Members<'_> {
         let mut taken = BTreeSet::new();
         let mut were_connected = BTreeSet::new();
         while cancel.run_until_cancelled(ticks::sleep(DISCOVERY_INTERVAL)).await.is_some() {
-            let connected: BTreeSet<NodeId> =
-                self.transport.peers().into_iter().filter(|peer| peer.connected).map(|peer| peer.node).collect();
+            let connected = self.connected();
             let is_missing = |node: NodeId| node != self.identity.node() && !connected.contains(&node);
             let view = self.current.load();
             if connected != were_connected {
@@ -162,16 +168,18 @@ impl Members<'_> {
 
     /// Returns the addresses to try: those of the missing members, and the `join` addresses that no other member uses.
     async fn addresses(&self, looked_for: impl Fn(NodeId) -> bool) -> BTreeSet<String> {
-        let list = super::expand(&self.config.join).await;
+        let view = self.current.load();
+        // A member's own name stands for one node, so it needs no lookup, which would hang while DNS does.
+        let (mut list, shared_names): (Vec<String>, Vec<String>) =
+            self.config.join.iter().cloned().partition(|seed| view.members().any(|node| node.address == *seed));
+        list.extend(super::expand(&shared_names).await);
         addresses(&self.current.load(), &list, &self.config.advertise, looked_for)
     }
 
     /// Introduces this process at each address, and records which member responds there.
     async fn ask(&self, addresses: BTreeSet<String>) -> Introductions {
-        let within = self.config.election_timeout_max;
         let ask = |address: String| async move {
-            let asked = self.peers.introduce(&address, Some(self.transport.introduction()), within);
-            let answer = tokio::time::timeout(within, asked).await.ok()?;
+            let answer = self.introduce(&address).await?;
             Some(answer.ok().map(|answer| (address, answer)))
         };
         let in_time = join_all(addresses.into_iter().map(ask)).await;
@@ -179,6 +187,12 @@ impl Members<'_> {
         let answers: Vec<_> = in_time.into_iter().flatten().flatten().collect();
         for (node, address) in locate_members(&self.current.load(), self.identity, &answers) {
             self.current.found(node, &address);
+        }
+        for (address, answer) in &answers {
+            if let (Ok(address), Some(node)) = (address.parse(), responder(&self.current.load(), self.identity, answer))
+            {
+                self.confirm_address(node, address, Source::Hint);
+            }
         }
         let by = |(address, answer): &(String, IntroduceResponse)| {
             Some((address.clone(), NodeId(answer.hello.as_ref()?.from_node_id)))
@@ -190,6 +204,30 @@ impl Members<'_> {
         // Prefer a peer's rejection to that of a duplicate of this node, and then a permanent reason.
         let refusal = refusals.max_by_key(|(by, refusal)| (*by != self.identity.node(), refusal.outdated));
         Introductions { refusal, answered, taken, is_complete }
+    }
+
+    /// Introduces this process at one address. Returns `None` on a timeout.
+    pub(super) async fn introduce(&self, address: &str) -> Option<Result<IntroduceResponse, ProbeError>> {
+        let within = self.config.election_timeout_max;
+        let asked = self.peers.introduce(address, Some(self.transport.introduction()), within);
+        tokio::time::timeout(within, asked).await.ok()
+    }
+
+    /// Returns the members to which this node's link is up.
+    pub(super) fn connected(&self) -> BTreeSet<NodeId> {
+        self.transport.peers().into_iter().filter(|peer| peer.connected).map(|peer| peer.node).collect()
+    }
+
+    /// Sends the calls for a member's name to an IP address at which it has just answered. A hint does not replace the
+    /// verified address of a connected member.
+    pub(super) fn confirm_address(&self, node: NodeId, address: SocketAddr, source: Source) {
+        let view = self.current.load();
+        let Some(name) = view.address(node) else { return };
+        let book = self.peers.address_book();
+        let is_settled = source == Source::Hint && book.verified(name).is_some() && self.connected().contains(&node);
+        if !is_settled && book.confirm(name, address, source) {
+            log::info!(%node, name, %address, "found the IP address of a node");
+        }
     }
 }
 
@@ -219,6 +257,18 @@ fn addresses(view: &CatalogView, list: &[String], own: &str, looked_for: impl Fn
     missing.difference(&reached).map(|address| (*address).to_owned()).collect()
 }
 
+/// Whether the other nodes reject the responding process, so that the real member is elsewhere or down.
+#[must_use]
+pub fn is_rejected(answer: &IntroduceResponse) -> bool {
+    answer.hello.as_ref().is_some_and(|hello| hello.from_node_id == 0)
+}
+
+/// Returns the other member that has sent a response, if it is one.
+pub(super) fn responder(view: &CatalogView, own: &Identity, answer: &IntroduceResponse) -> Option<NodeId> {
+    let node = NodeId(view.members().find(|node| node.instance_id == answer.instance_id)?.node_id);
+    (answer.cluster_id == own.cluster_id && node != own.node() && !is_rejected(answer)).then_some(node)
+}
+
 /// Returns the other members' addresses. A member's advertised address wins. An older build that reports none is
 /// located where it responded, unless it also responded at its known address.
 fn locate_members(
@@ -227,16 +277,9 @@ fn locate_members(
     answers: &[(String, IntroduceResponse)],
 ) -> BTreeMap<NodeId, String> {
     let mut found: BTreeMap<NodeId, String> = BTreeMap::new();
-    for (address, answer) in answers.iter().filter(|(_, answer)| answer.cluster_id == own.cluster_id) {
-        let Some(node) = view.members().find(|node| node.instance_id == answer.instance_id) else { continue };
-        let id = NodeId(node.node_id);
-        let said = match &answer.hello {
-            _ if id == own.node() => continue,
-            // The responding process is itself rejected, so the real node is elsewhere.
-            Some(hello) if hello.from_node_id == 0 => continue,
-            Some(hello) => &hello.address,
-            None => address,
-        };
+    for (address, answer) in answers {
+        let Some(id) = responder(view, own, answer) else { continue };
+        let said = answer.hello.as_ref().map_or(address, |hello| &hello.address);
         if answer.hello.is_some() || view.address(id) == Some(said) || !found.contains_key(&id) {
             found.insert(id, said.clone());
         }

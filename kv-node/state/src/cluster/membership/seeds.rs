@@ -104,7 +104,9 @@ fn decide(own: LocalNode<'_>, answers: &SeedResponses) -> Result<JoinMode, Strin
     }
     let nodes: BTreeSet<_> = answers.iter().flatten().map(|answer| &answer.instance_id).collect();
     if let Some(expected) = own.expected.filter(|expected| nodes.len() < *expected) {
-        return Err(format!("{} of {expected} nodes are reachable at {}", nodes.len(), own.seeds.join(",")));
+        let why = answers.iter().find_map(|answer| answer.as_ref().err()).map(|why| format!(": {why}"));
+        let seeds = own.seeds.join(",");
+        return Err(format!("{} of {expected} nodes are reachable at {seeds}{}", nodes.len(), why.unwrap_or_default()));
     }
     // A name that reaches several nodes would make each of them the first of the list.
     if own.expected.is_none() && !own.seeds.iter().any(|seed| seed == own.address) {
