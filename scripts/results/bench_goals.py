@@ -94,6 +94,8 @@ def _background_work() -> Iterator[Goal]:
     ]:
         yield Goal(f"failover, {title}: median pause of writes", source, at_most=bound, judges_median=True)
     yield Goal("failover, `kill -9`: worst pause of writes", pause, at_most=2000)
+    source = Source("rejoin", "stale", "time to the first write")
+    yield Goal("two nodes return while DNS is stale: time to the first write", source, at_most=3000)
     yield Goal("expiry: seconds from the last expiry to its removal", Source("expiry", "removal", "time"), at_most=15)
     source = Source("expiry", "put", "p99", "keys expire")
     yield versus("expiry: p99 of other puts / without expiry", source, "alone", at_most=2)

@@ -45,6 +45,10 @@ FAILOVER = {
     "kv rest": "REST",
     "kv etcd": "etcd API",
 }
+REJOIN = {
+    "stale and silent": "stale, and the old addresses do not answer",
+    "hanging": "lookups hang",
+}
 PAYMENTS = {
     REQUESTS: "commits",
     "blind puts": "batch of two blind puts",
@@ -161,6 +165,10 @@ SECTIONS = {
             "The etcd client sends an unanswered write again every {etcd_hedge_ms} ms, on both systems.",
             "In the first table, kv has its Rust client.",
         ],
+    ),
+    "rejoin": Section(
+        [Table(load_header="DNS", titles=REJOIN)],
+        ["Two of three nodes start together at new IP addresses. A REST client writes to the third."],
     ),
     "splits": Section(
         [puts("before the split", "the key moves", "the key stays"), Table()],

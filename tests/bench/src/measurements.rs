@@ -8,6 +8,7 @@ pub(crate) mod compression;
 pub(crate) mod against;
 pub(crate) mod security;
 pub(crate) mod failover;
+pub(crate) mod rejoin;
 pub(crate) mod redis;
 pub(crate) mod scaling;
 pub(crate) mod versus;
