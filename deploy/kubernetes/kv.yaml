@@ -1,4 +1,4 @@
-# Generated from deploy/helm/kv by scripts/manifests (95b2f0a9b5e0b18d).
+# Generated from deploy/helm/kv by scripts/manifests (a7c78980b45d11da).
 # A secure three-node cluster. It needs the Secret `kv` and your image. See docs/kubernetes.md.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -56,6 +56,8 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: kv
+      annotations:
+        kubectl.kubernetes.io/default-container: kv-node
     spec:
       # Service links would add KV_* variables, the prefix of the node's settings.
       enableServiceLinks: false
@@ -101,6 +103,8 @@ spec:
             # Set as a variable so that kvctl in the pod also uses it.
             - name: KV_CLUSTER_SECRET_FILE
               value: /etc/kv/secret
+            # For kvctl in the pod, whose default also names two ports of a local cluster.
+            - { name: KV_ENDPOINTS, value: "127.0.0.1:7001" }
             # Newer settings are variables, which an older image ignores. It would refuse unknown flags.
             - name: KV_TLS_NAMES
               value: kv,kv.$(NAMESPACE),kv.$(NAMESPACE).svc,kv.$(NAMESPACE).svc.cluster.local,kv-nodes.$(NAMESPACE).svc,kv-nodes.$(NAMESPACE).svc.cluster.local,$(POD).kv-nodes.$(NAMESPACE).svc,$(POD).kv-nodes.$(NAMESPACE).svc.cluster.local
@@ -120,14 +124,18 @@ spec:
             - { name: grpc, containerPort: 7001 }
             - { name: http, containerPort: 7101 }
             - { name: redis, containerPort: 6379 }
+          # Version 0.1.0 ignores `rejoined`, and its peers use the pod's old address until the DNS record expires.
+          startupProbe:
+            exec: { command: [sh, -c, 'case "$(kv-node --version)" in "kv-node 0.1.0"*) sleep 30 ;; esac'] }
+            periodSeconds: 1
+            timeoutSeconds: 60
           livenessProbe:
             httpGet: { path: /livez, port: http }
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: { path: /readyz, port: http }
-            # Peers may use the pod's old address until the DNS record's TTL expires.
-            initialDelaySeconds: 30
+            # Fails until the node has rejoined and caught up, so that a bad update stops at its first pod.
+            httpGet: { path: "/readyz?rejoined", port: http }
             periodSeconds: 2
             timeoutSeconds: 2
           lifecycle:

@@ -156,6 +156,39 @@ class Chart(unittest.TestCase):
         self.assertEqual([one["imagePullPolicy"] for one in containers], 3 * ["Always"])
         self.assertEqual(pod_spec("affinity: {podAntiAffinity: {}}")["affinity"], {"podAntiAffinity": {}})
 
+    def test_an_image_tag_may_consist_of_digits(self) -> None:
+        for values, option, tag in [
+            ("", "--set=image.tag=20270103", "20270103"),
+            ("", "--set=image.tag=0", "0"),
+            ("", "--set=image.tag=007", "007"),
+            ("image: {tag: 20270103}", "--set=replicas=3", "20270103"),
+        ]:
+            self.assertEqual(pod_spec(values, option)["containers"][0]["image"], f"registry.example/kv:{tag}")
+        with self.assertRaisesRegex(AssertionError, "tag"):
+            render(values="image: {tag: 1.10}")
+
+    def test_kubectl_exec_selects_the_node_and_kvctl_there_calls_only_that_node(self) -> None:
+        template = render(values="{zoneFrom: nodeLabel, podAnnotations: {a: b}}")["StatefulSet/kv"]["spec"]["template"]
+        (container,) = template["spec"]["containers"]
+        annotations = {"a": "b", "kubectl.kubernetes.io/default-container": container["name"]}
+        self.assertEqual(template["metadata"]["annotations"], annotations)
+        self.assertIn({"name": "KV_ENDPOINTS", "value": "127.0.0.1:7001"}, container["env"])
+        (container,) = pod_spec("extraEnv: [{name: KV_ENDPOINTS, value: other}]")["containers"]
+        self.assertEqual([one["value"] for one in container["env"] if one["name"] == "KV_ENDPOINTS"], ["other"])
+
+    def test_only_an_image_that_depends_on_dns_waits_before_its_readiness_probe(self) -> None:
+        (container,) = pod_spec("")["containers"]
+        self.assertNotIn("initialDelaySeconds", container["readinessProbe"])
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
+
+        def probe_with(program: str, script: str) -> str:
+            (directory / program).write_text(f"#!/bin/sh\n{script}\n")
+            (directory / program).chmod(0o755)
+            return run(*container["startupProbe"]["exec"]["command"], env={"PATH": f"{directory}:{BINARIES}:/bin"})
+
+        self.assertEqual(probe_with("sleep", 'echo "slept $1"'), "")
+        self.assertEqual(probe_with("kv-node", "echo 'kv-node 0.1.0-e55afe38'"), "slept 30\n")
+
     def test_a_single_replica_becomes_ready_and_serves(self) -> None:
         directory = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
         run(BINARIES / "kvctl", "cluster-secret", "--out", directory / "secret")

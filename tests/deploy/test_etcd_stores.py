@@ -74,7 +74,7 @@ class EtcdStores(unittest.TestCase):
         (directory / "values.yaml").write_text(manual_values())
         plane.call("helm", "install", "kv", CHART, f"--values={directory}/values.yaml", "--no-hooks")
         nodes = self.enterContext(cluster_of(lambda path: [prepare_node(plane, path, number) for number in range(3)]))
-        job = plane.schedule(plane.create(yaml.safe_load(plane.call("helm", "get", "hooks", "kv"))), "setup", 0)
+        job = plane.schedule(plane.create(plane.hook("Job")), "setup", 0)
         Container(plane, job, job["spec"]["containers"][0]).run()
         until(lambda: kvctl(nodes, "health"))
 

@@ -15,8 +15,6 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from urllib.parse import parse_qs
 
-import yaml
-
 from containers import DEPLOY, node_of
 from control_plane import CRDS, Container, ControlPlane, control_plane, prepare_node, private_network
 from nodes import BINARIES, NET, ROOT, Json, Node, cluster_of, get, kvctl, placements, redis_ping, run, until
@@ -132,7 +130,7 @@ def refresh_one_secret(plane: ControlPlane, nodes: list[Node]) -> None:
 
 def run_setup_job(plane: ControlPlane, name: str) -> dict[str, str]:
     """Runs the release's hook. Returns the credentials for Prometheus."""
-    job = yaml.safe_load(plane.call("helm", "get", "hooks", "kv"))
+    job = plane.hook("Job")
     job["metadata"]["name"] = name
     pod = plane.schedule(plane.create(job), name, 0)
     Container(plane, pod, pod["spec"]["containers"][0]).run()

@@ -1,4 +1,7 @@
-"""No update stops a pod while another is down. The real StatefulSet controller runs; the tests report readiness."""
+"""No update stops a pod while another is down, and a bad update stops at its first pod.
+
+The real StatefulSet controller runs. The tests of the guards report readiness themselves; the others run real nodes.
+"""
 
 import json
 import shutil
@@ -9,8 +12,9 @@ from pathlib import Path
 import yaml
 
 from containers import DEPLOY
-from control_plane import CRDS, control_plane
-from nodes import ROOT, Json, run, until
+from control_plane import CRDS, Container, Kubelet, control_plane
+from nodes import BINARIES, ROOT, Json, kvctl, run, until
+from ports import spare_port
 from test_chart import CHART
 from tiers import long_tier
 
@@ -21,6 +25,8 @@ TAG = yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"]
 RELEASE = "07e7b54f"
 RELEASED_TAG = "0.1.0"
 REFUSAL = "is not ready, and an update would"
+# How often a pod's probe must fail in a row before a test believes that the update has stopped.
+FAILED_PROBES = 20
 
 
 @long_tier("starts a Kubernetes API server")
@@ -39,7 +45,7 @@ class Updates(unittest.TestCase):
         def check() -> None:
             nodes = self.plane.get("statefulset", "kv")
             self.assertEqual(nodes["status"].get("observedGeneration"), nodes["metadata"]["generation"])
-            pods = json.loads(self.plane.call("kubectl", "get", "pods", "--output=json"))["items"]
+            pods = self.plane.get_all("pods")
             self.assertEqual(tuple(pod["spec"]["containers"][0]["image"].split(":")[1] for pod in pods), tags)
 
         until(check)
@@ -148,3 +154,77 @@ class Updates(unittest.TestCase):
         self.await_ready(2)
         with self.assertRaisesRegex(AssertionError, REFUSAL):
             self.plane.call("helm", "rollback", "kv", "2")
+
+    def install_with_nodes(self) -> Kubelet:
+        """Installs the chart with the Secret `kv`, beside the Secret `other`, and waits until all pods are ready."""
+        for name in ("kv", "other"):
+            file = self.plane.directory / f"{name}.secret"
+            run(BINARIES / "kvctl", "cluster-secret", "--out", file)
+            self.plane.call("kubectl", "create", "secret", "generic", name, f"--from-file=secret={file}")
+        kubelet = Kubelet(self.plane)
+        self.addCleanup(kubelet.close)
+        self.plane.call("helm", "install", "kv", CHART)
+        self.await_rollout(kubelet)
+        return kubelet
+
+    def upgrade(self, *options: str) -> None:
+        self.plane.call("helm", "upgrade", "kv", CHART, "--reset-values", *options)
+
+    def await_rollout(self, kubelet: Kubelet, after_each_sync: Callable[[], object] = lambda: None) -> None:
+        """Waits until all three pods are up to date and ready."""
+
+        def check() -> None:
+            kubelet.sync()
+            after_each_sync()
+            nodes = self.plane.get("statefulset", "kv")
+            status = [nodes["status"].get(name) for name in ("observedGeneration", "updatedReplicas", "readyReplicas")]
+            self.assertEqual(status, [nodes["metadata"]["generation"], 3, 3], kubelet.failures)
+
+        until(check)
+
+    def await_failure(self, kubelet: Kubelet, pod: str, text: str) -> None:
+        """Waits until the probe of a pod keeps failing with this text."""
+
+        def check() -> None:
+            for _ in range(FAILED_PROBES):
+                kubelet.sync()
+                self.assertIn(text, kubelet.failures[pod])
+
+        until(check)
+
+    def test_a_wrong_update_stops_at_one_pod_and_the_corrected_one_finishes(self) -> None:
+        kubelet = self.install_with_nodes()
+        before = dict(kubelet.uids)
+        others = [kubelet.nodes["kv-0"], kubelet.nodes["kv-1"]]
+        wrong_port = json.dumps([{"name": "KV_LISTEN", "value": f"[::]:{spare_port()}"}])
+        for option, failure in {
+            "--set=clusterSecretName=other": "[-] secret: it does not have the cluster secret",
+            f"--set-json=extraEnv={wrong_port}": "[-] rejoined: it has had no contact",
+        }.items():
+            self.upgrade(option)
+            self.await_failure(kubelet, "kv-2", failure)
+            self.assertEqual([name for name, uid in kubelet.uids.items() if uid != before[name]], ["kv-2"])
+            until(lambda: kvctl(others, "put", "greeting", "hello"))
+
+        down: list[int] = []
+        self.upgrade("--set=image.tag=corrected")
+        self.await_rollout(kubelet, lambda: down.append(sum(map(bool, kubelet.failures.values()))))
+        self.assertEqual(max(down), 1)
+        self.assertEqual(set(kubelet.uids.values()) & set(before.values()), set())
+        self.assertEqual(kvctl(list(kubelet.nodes.values()), "get", "greeting").strip(), "hello")
+        pod = self.plane.create(self.plane.hook("Pod"))
+        until(Container(self.plane, pod, pod["spec"]["containers"][0]).run)
+
+    def test_an_update_repairs_a_cluster_whose_pods_all_fail_to_start(self) -> None:
+        kubelet = self.install_with_nodes()
+        until(lambda: kvctl(list(kubelet.nodes.values()), "put", "greeting", "hello"))
+        self.upgrade('--set-json=extraEnv=[{"name": "KV_LOG_FORMAT", "value": "unknown"}]')
+        self.await_failure(kubelet, "kv-2", "Connection refused")
+        self.plane.call("kubectl", "delete", "pods", "kv-0", "kv-1")
+        for pod in ("kv-0", "kv-1"):
+            self.await_failure(kubelet, pod, "Connection refused")
+        self.await_ready(0)
+
+        self.upgrade()
+        self.await_rollout(kubelet)
+        self.assertEqual(kvctl(list(kubelet.nodes.values()), "get", "greeting").strip(), "hello")

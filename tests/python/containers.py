@@ -23,6 +23,7 @@ def with_own_ports(text: str) -> str:
 def with_own_addresses(text: str, host: str) -> str:
     """Replaces the addresses in a container's settings with those of the process at `host` and its peers."""
     text = re.sub(r"\bkv-(\d)(\.kv-nodes\.test\.svc)?:", rf"{NET}.1\1:", text)
+    text = text.replace("kv.test.svc:", f"{NET}.10:")
     return re.sub(r"\[::\]|127\.0\.0\.1", host, with_own_ports(text))
 
 
@@ -41,7 +42,7 @@ def containerized(node: Node, with_own_paths: Callable[[str], str] | None = None
 
     node.env = {name: localize(value) for name, value in (image_variables() | node.env).items()}
     node.arguments, node.probes = list(map(localize, node.arguments)), list(map(localize, node.probes))
-    (node.directory / node.host).mkdir()
+    (node.directory / node.host).mkdir(exist_ok=True)
     return node
 
 

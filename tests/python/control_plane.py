@@ -7,13 +7,16 @@ import os
 import re
 import sys
 import tempfile
+import urllib.error
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+import yaml
+
 from containers import ZONE_LABEL, containerized, node_of, variables, with_own_addresses
-from nodes import BINARIES, NET, ROOT, Json, Node, run, until
+from nodes import BINARIES, NET, ROOT, Json, Node, get, run, until
 
 sys.path.append(str(ROOT / "tests/identity"))
 
@@ -66,9 +69,17 @@ class ControlPlane:
     def get(self, kind: str, name: str) -> Json:
         return dict(json.loads(self.call("kubectl", "get", kind, name, "--output=json")))
 
+    def get_all(self, kind: str) -> list[Json]:
+        return list(json.loads(self.call("kubectl", "get", kind, "--output=json"))["items"])
+
     def create(self, body: Json) -> Json:
         created = self.call("kubectl", "create", "--filename=-", "--output=json", body={"apiVersion": "v1"} | body)
         return dict(json.loads(created))
+
+    def hook(self, kind: str) -> Json:
+        """The hook of this kind in the release `kv`."""
+        (found,) = (one for one in yaml.safe_load_all(self.call("helm", "get", "hooks", "kv")) if one["kind"] == kind)
+        return dict(found)
 
     def secret(self, name: str) -> dict[str, str]:
         return {key: base64.b64decode(text).decode() for key, text in self.get("secret", name).get("data", {}).items()}
@@ -177,12 +188,67 @@ class Container:
         return run(*map(self.with_own_paths, self.spec["command"]), env=env)
 
 
-def prepare_node(plane: ControlPlane, directory: Path, ordinal: int) -> Node:
-    """Schedules a pod of the StatefulSet `kv`, runs its init containers, and publishes its address."""
-    pod = plane.schedule(plane.get("statefulset", "kv"), f"kv-{ordinal}", ordinal)
+def node_of_pod(plane: ControlPlane, directory: Path, pod: Json) -> Node:
+    """Fills the pod's volumes and runs its init containers. A pod keeps the data of an earlier one with its name."""
     for spec in pod["spec"].get("initContainers", []):
         Container(plane, pod, spec).run()
-    node = containerized(node_of(directory, pod), Container(plane, pod, pod["spec"]["containers"][0]).with_own_paths)
+    return containerized(node_of(directory, pod), Container(plane, pod, pod["spec"]["containers"][0]).with_own_paths)
+
+
+def prepare_node(plane: ControlPlane, directory: Path, ordinal: int) -> Node:
+    """Schedules a pod of the StatefulSet `kv`, runs its init containers, and publishes its address."""
+    node = node_of_pod(plane, directory, plane.schedule(plane.get("statefulset", "kv"), f"kv-{ordinal}", ordinal))
     status = json.dumps({"status": {"phase": "Running", "podIP": node.host}})
     plane.call("kubectl", "patch", "pod", f"kv-{ordinal}", "--subresource=status", "--patch", status)
     return node
+
+
+class Kubelet:
+    """Runs a node for each pod that the StatefulSet controller creates, and reports the result of its probes.
+
+    It acts only in `sync`, and does not restart a node that has exited.
+    """
+
+    def __init__(self, plane: ControlPlane) -> None:
+        """Starts no node yet."""
+        self.plane = plane
+        # By the pods' names: the pod's id, its node, and why its probes fail, which is empty if they pass.
+        self.uids: dict[str, str] = {}
+        self.nodes: dict[str, Node] = {}
+        self.failures: dict[str, str] = {}
+
+    def sync(self) -> None:
+        """Replaces the nodes whose pods were replaced, and probes each node once."""
+        for pod in self.plane.get_all("pods"):
+            name = pod["metadata"]["name"]
+            if self.uids.get(name) != pod["metadata"]["uid"]:
+                self.replace_node(name, pod)
+            self.failures[name] = self.probe(self.nodes[name])
+            conditions = [{"type": "Ready", "status": str(not self.failures[name])}]
+            # With the id, the report fails if the pod has just been replaced.
+            report = {"metadata": {"uid": self.uids[name]}, "status": {"phase": "Running", "conditions": conditions}}
+            if [one["status"] for one in pod["status"].get("conditions", [])] != [conditions[0]["status"]]:
+                self.plane.call("kubectl", "patch", "pod", name, "--subresource=status", "-p", json.dumps(report))
+
+    def replace_node(self, name: str, pod: Json) -> None:
+        if (old := self.nodes.get(name)) and old.process and old.process.poll() is None:
+            old.stop()
+        self.nodes[name] = node_of_pod(self.plane, self.plane.directory, pod)
+        self.uids[name] = pod["metadata"]["uid"]
+        self.nodes[name].start()
+
+    @staticmethod
+    def probe(node: Node) -> str:
+        try:
+            for url in node.probes:
+                get(url)
+        except urllib.error.HTTPError as response:
+            with response:
+                return response.read().decode()
+        except OSError as error:
+            return str(error)
+        return ""
+
+    def close(self) -> None:
+        for node in self.nodes.values():
+            node.kill()

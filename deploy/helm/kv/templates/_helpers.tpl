@@ -10,7 +10,13 @@
 {{- end }}
 
 {{- define "kv.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- $tag := ternary "" .Values.image.tag (kindIs "invalid" .Values.image.tag) -}}
+{{ .Values.image.repository }}:{{ include "kv.text" $tag | default .Chart.AppVersion }}
+{{- end }}
+
+{{/* Prints "true" without access to the cluster, as under `helm template`: lookup then returns not even an empty list. */}}
+{{- define "kv.isOffline" -}}
+{{ if not (lookup "apps/v1" "StatefulSet" .Release.Namespace "") }}true{{ end }}
 {{- end }}
 
 {{- define "kv.serviceAccount" -}}
@@ -65,7 +71,7 @@ http: 7101
 {{- with $document }}{{ toPrettyJson . }}{{ end }}
 {{- end }}
 
-{{/* The fields that the pods of the nodes and of the Job share. */}}
+{{/* The fields that the pods of the nodes, the Job and the test share. */}}
 {{- define "kv.podFields" -}}
 # Service links would add KV_* variables, the prefix of the node's settings.
 enableServiceLinks: false

@@ -31,9 +31,7 @@ budget. OrderedReady would wait, but cannot start a cluster, and Kubernetes does
 {{- define "kv.hasAdmissionPolicy" -}}
 {{- $choice := ternary .Values.admissionPolicy "auto" (hasKey .Values "admissionPolicy") | toString }}
 {{- if eq $choice "auto" }}
-{{- /* Without access to the cluster, as under `helm template`, lookup returns nothing, not even an empty list. */}}
-{{- $isOffline := not (lookup "apps/v1" "StatefulSet" .Release.Namespace "") }}
-{{- if and $isOffline (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}true{{ end }}
+{{- if and (include "kv.isOffline" .) (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}true{{ end }}
 {{- else if eq $choice "true" }}true
 {{- end }}
 {{- end }}

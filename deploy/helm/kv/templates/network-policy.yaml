@@ -14,6 +14,8 @@ spec:
             matchLabels: {{ include "kv.labels" . }}
         - podSelector:
             matchLabels: { app.kubernetes.io/name: {{ include "kv.name" . }}-setup }
+        - podSelector:
+            matchLabels: { app.kubernetes.io/name: {{ include "kv.name" . }}-test }
       ports:
         - port: 7001
     {{- /* A rule with an empty list of peers would admit all sources. */}}

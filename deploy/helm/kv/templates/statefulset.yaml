@@ -29,9 +29,8 @@ spec:
   template:
     metadata:
       labels: {{- merge (fromYaml $labels) .Values.podLabels | toYaml | nindent 8 }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- $defaultContainer := dict "kubectl.kubernetes.io/default-container" "kv-node" }}
+      annotations: {{- merge (dict) (.Values.podAnnotations | default dict) $defaultContainer | toYaml | nindent 8 }}
     spec:
       {{- include "kv.podFields" . | nindent 6 }}
       # Longer than the preStop hook and shutdown_timeout together, so that leader transfers can finish.
@@ -89,6 +88,11 @@ spec:
             - name: POD
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             {{- include "kv.env" . | nindent 12 }}
+            {{- /* Server-side apply refuses a variable that is listed twice. */}}
+            {{- if not (contains `"name":"KV_ENDPOINTS"` (toJson .Values.extraEnv)) }}
+            # For kvctl in the pod, whose default also names two ports of a local cluster.
+            - { name: KV_ENDPOINTS, value: "127.0.0.1:7001" }
+            {{- end }}
             # Newer settings are variables, which an older image ignores. It would refuse unknown flags.
             - name: KV_TLS_NAMES
               value: {{ include "kv.dnsNames" (dict "root" . "namespace" "$(NAMESPACE)" "pod" "$(POD)") }}
@@ -150,14 +154,18 @@ spec:
             {{- range $protocol, $port := $ports }}
             - { name: {{ $protocol }}, containerPort: {{ $port }} }
             {{- end }}
+          # Version 0.1.0 ignores `rejoined`, and its peers use the pod's old address until the DNS record expires.
+          startupProbe:
+            exec: { command: [sh, -c, 'case "$(kv-node --version)" in "kv-node 0.1.0"*) sleep 30 ;; esac'] }
+            periodSeconds: 1
+            timeoutSeconds: 60
           livenessProbe:
             httpGet: { path: /livez, port: http }
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: { path: /readyz, port: http }
-            # Peers may use the pod's old address until the DNS record's TTL expires.
-            initialDelaySeconds: 30
+            # Fails until the node has rejoined and caught up, so that a bad update stops at its first pod.
+            httpGet: { path: "/readyz?rejoined", port: http }
             periodSeconds: 2
             timeoutSeconds: 2
           {{- if $delay }}
