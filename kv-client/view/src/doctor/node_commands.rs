@@ -113,7 +113,9 @@ impl ClusterState<'_> {
         let members = members.join(",");
         // Without a secret, a new node refuses to listen on the network unless it has this flag.
         let open = if self.any(|status| status.is_open && !status.is_secured) { " --open-to-the-network" } else { "" };
-        match self.platform(address) {
+        // A rejected copy may advertise the address of a healthy node, whose volume must stay.
+        let is_in_use = self.nodes.values().any(|(node, status)| node.address == address && status.is_some());
+        match if is_in_use { Platform::Machine } else { self.platform(address) } {
             Platform::Kubernetes(pod) => pod.kubectl(&format!("delete pvc/data-{0} pod/{0}", pod.name)),
             Platform::Compose(service) => format!(
                 "docker compose rm --stop --force {service} && docker volume rm PROJECT_{service} && docker compose up \
@@ -214,6 +216,7 @@ mod tests {
         let cluster = ClusterState::new(&facts);
         assert_eq!(cluster.beside(1, "df"), "kubectl --namespace shop exec my-kv-0 -- df");
         assert!(add_node(&facts).contains("scale statefulset my-kv --replicas 4 "));
+        assert!(!cluster.join("my-kv-0.my-kv-nodes.shop.svc:7001", "").contains("delete"), "that pod is healthy");
     }
 
     #[test]
