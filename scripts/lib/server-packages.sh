@@ -30,6 +30,13 @@ pack_server() {
     dpkg-deb --root-owner-group -Zgzip -z6 --build "$WORK/debian/kv" "$PACKAGES/$(debian_name)" >/dev/null
 }
 
+# pack_image BUILDER ARCHIVE: packs the image of a release's archive.
+pack_image() {
+    tar --extract --file "$2" --directory "$WORK"
+    build_image "$1" "$WORK/$(server_name)" "kv:${VERSION%+*}" "$WORK/image.tar"
+    gzip <"$WORK/image.tar" >"$PACKAGES/$(server_name).image.tgz"
+}
+
 # gather BINARIES DIR: collects the archive's contents. Symbols are kept for backtraces.
 gather() {
     install -D -t "$2/bin" "$1/kv-node" "$1/kvctl"
@@ -43,6 +50,7 @@ gather() {
         cp --parents --no-preserve=mode -t "$2" scripts/{cluster,etcd-snapshot} scripts/lib/{common,nodes}.sh
     )
     chmod +x "$2"/scripts/{cluster,etcd-snapshot}
+    for_prebuilt_programs "$2/deploy/docker/Dockerfile" "$VERSION" "$(git -C "$ROOT" rev-parse --short=10 HEAD)"
     cp -r "$2/kv-proto/proto" "$2/include"
     unlink_sources "$2"
     write_help "$2"

@@ -1,28 +1,25 @@
-"""The image's settings and health check suit the hosts that it may run on. No test builds the image."""
+"""The image's settings suit the hosts that it may run on. tests/image builds the image."""
 
-import json
 import os
 import re
 import shutil
 import tempfile
-import threading
 import tomllib
 import unittest
-from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 from containers import DEPLOY, image_variables, stateful_set
 from control_plane import private_network
 from nodes import BINARIES, ROOT, Node, get, run, until
-from ports import spare_port
 from tiers import long_tier
 
 NOTICES = "THIRD-PARTY-NOTICES.txt"
 # The files of each kind of build context, with stand-ins for the programs that compile the source.
 CONTEXTS = {
     "source": {
-        **dict.fromkeys(("Cargo.toml", "target/dist/kv-node", "target/dist/kvctl"), ""),
-        **dict.fromkeys(("scripts/install", "scripts/rocksdb", "tools/cargo"), "#!/bin/sh\n"),
+        **dict.fromkeys(("Cargo.toml", "target/release/kv-node", "target/release/kvctl"), ""),
+        **dict.fromkeys(("scripts/install", "tools/cargo"), "#!/bin/sh\n"),
+        "scripts/lib/common.sh": "build_release() { :; }",
         "scripts/notices.py": "print('notices')",
     },
     "archive": {"bin/kv-node": "", "bin/kvctl": "", NOTICES: "notices\n"},
@@ -33,7 +30,7 @@ CONTEXTS = {
 def copied_files(context: dict[str, str]) -> dict[str, str]:
     """Runs the build stage's command in a context. Returns the files that the image copies, by their paths there."""
     dockerfile = (DEPLOY / "docker/Dockerfile").read_text().replace("\\\n", "")
-    (command,) = re.findall(r"^RUN (?:--mount=\S+ +)+(.*)", dockerfile, re.MULTILINE)
+    (command,) = re.findall(r"^RUN (if .*)", dockerfile, re.MULTILINE)
     with tempfile.TemporaryDirectory(prefix="kv-test-") as directory:
         for name, text in context.items():
             file = Path(directory, name)
@@ -46,25 +43,16 @@ def copied_files(context: dict[str, str]) -> dict[str, str]:
         return {to + file.name: file.read_text() for source, to in copies for file in Path(directory, source).iterdir()}
 
 
-class Ready(BaseHTTPRequestHandler):
-    """Stands in for a ready node."""
-
-    def do_GET(self) -> None:
-        self.send_response_only(200)
-        self.end_headers()
-
-
 class Image(unittest.TestCase):
     """The Dockerfile's settings, applied to local processes."""
 
-    @unittest.skipUnless(shutil.which("curl"), "needs curl")
-    def test_the_health_check_ignores_proxies(self) -> None:
-        server = self.enterContext(HTTPServer(("127.0.0.1", spare_port()), Ready))
-        threading.Thread(target=server.serve_forever).start()
-        self.addCleanup(server.shutdown)
-        (check,) = re.findall(r"^HEALTHCHECK .* CMD (.*)", (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE)
-        proxies = dict.fromkeys(("http_proxy", "ALL_PROXY"), f"http://127.0.0.1:{spare_port()}")
-        run(*json.loads(check.replace(":7101", f":{server.server_port}")), env=proxies | {"PATH": os.environ["PATH"]})
+    def test_the_files_need_neither_buildkit_nor_a_new_compose_nor_a_high_limit_on_open_files(self) -> None:
+        self.assertNotRegex((DEPLOY / "docker/Dockerfile").read_text(), r"--mount|--chmod|--link|<<|# syntax")
+        self.assertNotRegex((DEPLOY / "docker/compose.yaml").read_text(), r"(?m)^name:|ulimits")
+
+    def test_the_version_label_is_that_of_the_source(self) -> None:
+        version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+        self.assertIn(f"\nARG KV_VERSION={version}\n", (DEPLOY / "docker/Dockerfile").read_text())
 
     def test_every_build_context_gives_the_image_its_programs_licence_and_notices(self) -> None:
         expected = {"/usr/local/bin/kv-node": "", "/usr/local/bin/kvctl": ""}
@@ -96,7 +84,7 @@ class Image(unittest.TestCase):
     def check_serves(self, directory: Path, hosts: list[str]) -> None:
         run(BINARIES / "kvctl", "cluster-secret", "--out", directory / "secret")
         env = image_variables() | {"KV_DATA_DIR": f"{directory}/data", "KV_CLUSTER_SECRET_FILE": f"{directory}/secret"}
-        flags = ["--bootstrap", "--advertise=localhost:7001", "--http-advertise=localhost:7101"]
+        flags = ["--bootstrap", "--advertise=localhost:7001"]
         node = Node("node", directory, flags, env, ["http://127.0.0.1:7101/readyz"], 30)
         node.start()
         try:

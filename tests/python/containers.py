@@ -94,11 +94,10 @@ def pods(directory: Path) -> list[Node]:
 
 def services(directory: Path) -> list[Node]:
     """The nodes of the compose file."""
-    probes = re.findall(r'^HEALTHCHECK .*"(http:.*)"', (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE)
+    (path,) = re.findall(r'"http://\$address(.*?)"', (DEPLOY / "docker/Dockerfile").read_text())
+    probes = [f"http://127.0.0.1:7101{path}"]
     nodes = []
     for name, one in yaml.safe_load((DEPLOY / "docker/compose.yaml").read_text())["services"].items():
         grace = int(one["stop_grace_period"].removesuffix("s"))
-        nodes.append(
-            containerized(Node(f"{NET}.1{name[-1]}", directory, one["command"], one["environment"], probes, grace))
-        )
+        nodes.append(containerized(Node(f"{NET}.1{name[-1]}", directory, [], one["environment"], probes, grace)))
     return nodes
