@@ -206,6 +206,7 @@ impl Node {
             outcast: Failure::default(),
             links: Mutex::default(),
             full: AtomicBool::new(false),
+            free_bytes: std::sync::atomic::AtomicU64::new(0),
             tasks: TaskTracker::new(),
             cancel: CancellationToken::new(),
         });
