@@ -1,4 +1,4 @@
-# Builds the image, with any of Docker's builders or with buildah:
+# Builds the image. It needs no feature of BuildKit:
 #
 #   docker build --tag kv --file deploy/docker/Dockerfile .
 #

@@ -110,15 +110,15 @@ impl AddressBook {
     }
 
     /// Records a call of the member `name` from the IP address `source`. `listen_address` is the address that it says
-    /// it listens on, if any, which differs from the source on a machine with several addresses.
+    /// it listens on, if any, which differs from the source on a machine with several addresses. Only the advertised port
+    /// counts, or a node on the wrong port would rejoin while no client can reach it.
     pub fn note_caller(&self, name: &str, source: IpAddr, listen_address: &str) {
         let Some((_, port)) = kv_net::names::split(name) else { return };
         self.add_hint(name, SocketAddr::new(source, port));
-        if let Ok(mut address) = listen_address.parse::<SocketAddr>() {
-            if address.ip().is_unspecified() {
-                address.set_ip(source);
-            }
-            self.add_hint(name, address);
+        if let Some(address) =
+            listen_address.parse::<SocketAddr>().ok().filter(|address| !address.ip().is_unspecified())
+        {
+            self.add_hint(name, SocketAddr::new(address.ip(), port));
         }
     }
 
@@ -208,8 +208,8 @@ mod tests {
         };
         assert_eq!(candidates(""), "10.0.0.1:7001", "an older build");
         assert_eq!(candidates("[::]:7001"), "10.0.0.1:7001");
-        assert_eq!(candidates("0.0.0.0:8001"), "10.0.0.1:7001 10.0.0.1:8001");
-        assert_eq!(candidates("10.0.0.2:7001"), "10.0.0.1:7001 10.0.0.2:7001");
+        assert_eq!(candidates("0.0.0.0:8001"), "10.0.0.1:7001", "clients use the advertised port");
+        assert_eq!(candidates("10.0.0.2:8001"), "10.0.0.1:7001 10.0.0.2:7001");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! A background job that verifies the IP addresses of members that advertise a DNS name, and saves them.
 //!
 //! While a member's link is down, the job introduces this node at all addresses at which the member may be. Meanwhile the
-//! Raft transport tries the name. Once the link is up, the job looks the name up, and prefers the address from DNS.
+//! Raft transport tries the name. Once the link is up, the job keeps looking the name up, and prefers the address from DNS.
 //!
 //! Invariants: an address is verified only by a response with the member's instance id and this cluster's id, over a
 //! connection with the usual TLS checks; attempts are independent, so a hanging lookup delays no other attempt.
@@ -27,8 +27,12 @@ use crate::cluster::address_book::{AddressBook, SavedAddresses, Source, is_name}
 /// Interval between attempts for a member whose link is down. A new hint is tried at once.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Interval between attempts for a connected member, until its name has led to it.
+/// Interval between attempts for a connected member. Its name may lead through a load balancer, whose address can change
+/// while the link stays up.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A name that fails this many lookups in a row is wrong, because DNS caches have expired by then.
+const FAILED_LOOKUPS_MAX: u32 = 12;
 
 /// A place at which to look for the member with the advertised address `name`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,11 +53,13 @@ pub async fn follow(members: Members<'_>, file: &DataPath) {
     let mut running = FuturesUnordered::new();
     let mut started = BTreeSet::new();
     let mut looked_up = BTreeMap::new();
+    let mut failed_lookups = BTreeMap::new();
     let mut ticks = ticks::interval(SEARCH_INTERVAL);
     loop {
         tokio::select! {
-            Some(attempt) = running.next() => {
+            Some((attempt, is_found)) = running.next() => {
                 started.remove(&attempt);
+                note_lookup(&mut failed_lookups, &attempt, is_found);
                 continue;
             }
             _ = ticks.tick() => {}
@@ -65,6 +71,16 @@ pub async fn follow(members: Members<'_>, file: &DataPath) {
             }
         }
         save(book, file, &mut saved).await;
+    }
+}
+
+/// Warns once if a member is reached only without its name. `failed` counts each member's consecutive failures.
+fn note_lookup(failed: &mut BTreeMap<NodeId, u32>, attempt: &Attempt, is_found: bool) {
+    let Attempt { node, name, address: None } = attempt else { return };
+    let count = failed.entry(*node).or_default();
+    *count = if is_found { 0 } else { count.saturating_add(1) };
+    if *count == FAILED_LOOKUPS_MAX {
+        log::warn!(%node, name, "a node's advertised name does not lead to it, so clients may not reach it: check DNS and its `advertise`");
     }
 }
 
@@ -98,36 +114,40 @@ fn addresses_to_try(book: &AddressBook, name: &str, is_connected: bool) -> Vec<O
     match (is_connected, book.verified(name)) {
         (false, _) => candidates().collect(),
         (true, None) => candidates().chain([None]).collect(),
-        (true, Some((_, Source::Hint))) => vec![None],
-        (true, Some((_, Source::Dns))) => Vec::new(),
+        (true, Some(_)) => vec![None],
     }
 }
 
-async fn run(members: Members<'_>, attempt: Attempt) -> Attempt {
+/// Returns the attempt, and whether it has found the member.
+async fn run(members: Members<'_>, attempt: Attempt) -> (Attempt, bool) {
     let Attempt { node, name, address } = &attempt;
     let book = members.peers.address_book();
-    match address {
-        Some(address) => {
-            let responder = identify(members, *address).await;
-            // Members may have exchanged their addresses, so the responder need not be the one that was looked for.
-            if let Some(responder) = responder {
-                members.confirm_address(responder, *address, Source::Hint);
-            }
-            if responder != Some(*node) {
-                book.revoke(name, *address);
-            }
+    let is_found = if let Some(address) = address {
+        let responder = identify(members, *address).await;
+        // Members may have exchanged their addresses, so the responder need not be the one that was looked for.
+        if let Some(responder) = responder {
+            members.confirm_address(responder, *address, Source::Hint);
         }
-        None => {
-            let resolved = kv_net::names::resolve(name).await;
-            let resolved: Vec<SocketAddr> = resolved.iter().filter_map(|address| address.parse().ok()).collect();
-            let responders = join_all(resolved.iter().map(|address| identify(members, *address))).await;
-            let mut found = resolved.into_iter().zip(responders);
-            if let Some((address, _)) = found.find(|(_, responder)| *responder == Some(*node)) {
-                members.confirm_address(*node, address, Source::Dns);
-            }
+        if responder != Some(*node) {
+            book.revoke(name, *address);
         }
+        responder == Some(*node)
+    } else {
+        look_up(members, *node, name).await
+    };
+    (attempt, is_found)
+}
+
+/// Returns whether a member's name leads to it. Only a new address is verified.
+async fn look_up(members: Members<'_>, node: NodeId, name: &str) -> bool {
+    let resolved = kv_net::names::resolve(name).await;
+    let resolved: Vec<SocketAddr> = resolved.iter().filter_map(|address| address.parse().ok()).collect();
+    if matches!(members.peers.address_book().verified(name), Some((known, Source::Dns)) if resolved.contains(&known)) {
+        return true;
     }
-    attempt
+    let responders = join_all(resolved.iter().map(|address| identify(members, *address))).await;
+    let found = resolved.into_iter().zip(responders).find(|(_, responder)| *responder == Some(node));
+    found.inspect(|(address, _)| members.confirm_address(node, *address, Source::Dns)).is_some()
 }
 
 /// Returns the other member that responds at an address.
@@ -154,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_member_is_searched_without_dns_and_a_connected_one_until_its_name_leads_to_it() {
+    fn a_missing_member_is_searched_without_dns_and_a_connected_one_is_looked_up() {
         let name = "kv2:7001";
         let address: SocketAddr = "10.0.0.2:7001".parse().unwrap();
         let book = AddressBook::default();
@@ -165,6 +185,6 @@ mod tests {
         book.confirm(name, address, Source::Hint);
         assert_eq!(tried(), [vec![Some(address)], vec![None]]);
         book.confirm(name, address, Source::Dns);
-        assert_eq!(tried(), [vec![Some(address)], vec![]]);
+        assert_eq!(tried(), [vec![Some(address)], vec![None]]);
     }
 }
