@@ -160,9 +160,13 @@ def _etcd_api() -> Iterator[Goal]:
     for load in ["get", "update"]:
         source = Source("etcd-requests", load, "throughput")
         yield versus(f"etcd API, {load}: throughput / etcd's", source, BASELINE, at_least=2)
+    deletion = "deleting 50000 objects of 1024 bytes"
     for benchmark, load, measure, baseline, bound in [
         *(("etcd-requests", load, one, "etcd's", 0.5) for load in ["get", "update"] for one in ["server CPU", "p99"]),
         *(("etcd-list", load, "time", "etcd's", 1.5) for load in ["list of an idle store", "list during puts"]),
+        *(("etcd-list", load, "server CPU", "etcd's", 0.5) for load in ["first page", "later page"]),
+        ("etcd-bursts", "watches resume", "server CPU", "etcd's", 1),
+        *(("etcd-bursts", deletion, one, "etcd's", 1) for one in ["longest put", "longest event delay"]),
         *(("etcd-events", load, "p99", "etcd's", 1) for load in ["event, own prefix", "event, shared prefix"]),
         ("etcd-large", "put", "p99", "an empty store's", 2),
         *(("etcd-stores", load, "quiet store's p99", "before", 2) for load in ["fixed rate", "saturated"]),
@@ -175,6 +179,9 @@ def _etcd_api() -> Iterator[Goal]:
         ("etcd-stores", "saturated", "many stores, saturated"),
     ]:
         yield Goal(f"etcd API, {title}: peak memory", Source(benchmark, load, "peak memory"), at_most="budget_mib")
+    page = Source("etcd-large", "first page during puts", "server CPU")
+    title = "etcd API, first page during puts: server CPU with 12 GiB / with 200,000 objects"
+    yield Goal(title, page, at_most=2, baseline=replace(page, benchmark="etcd-list"))
     growth = Source("etcd-hour", "disk", "peak of the last third / of the middle third")
     yield Goal("etcd API, an hour of updates: growth of disk use", growth, at_most=1.1)
     yield Goal("etcd API, an hour of updates: longest update", Source("etcd-hour", "update", "max"), at_most=500)
