@@ -306,6 +306,11 @@ impl Host {
         self.refuse(|refusals| refusals.disk = refusal);
     }
 
+    /// Sets whether the other nodes can connect to this one, which they must to forward requests to a leader.
+    pub fn set_unreachable(&self, refusal: Option<String>) {
+        self.refuse(|refusals| refusals.address = refusal);
+    }
+
     fn refuse(&self, set: impl FnOnce(&mut LeadershipBlockers)) {
         let mut refusals = self.refusals.lock();
         let before = refusals.reason();

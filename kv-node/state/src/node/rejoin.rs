@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kv_node_base::config::Config;
 use kv_node_base::log;
 use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
@@ -39,6 +40,9 @@ const DOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a shard with a quorum may be without a leader, whose log tells this node how far it is behind.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long the other nodes may take to connect to this one, once it has connected to them.
+const INBOUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Updates the check until it passes.
 pub(super) async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
@@ -68,6 +72,8 @@ struct Progress {
     in_contact_since: Option<Instant>,
     /// Since when all nodes that it does not reach have been down.
     down_since: Option<Instant>,
+    /// Since when it has reached a majority of the members, none of which reaches it.
+    unreachable_since: Option<Instant>,
 }
 
 impl Progress {
@@ -83,6 +89,19 @@ impl Progress {
         let members: BTreeSet<NodeId> = view.members().map(|member| NodeId(member.node_id)).collect();
         let contact = Contact::new(node, &members, &linked, &statuses);
         let is_alone = contact.reached.len() == 1 && members.len() > 1;
+        let is_unreachable = is_alone && statuses.len() * 2 > members.len();
+        self.unreachable_since = is_unreachable.then(|| self.unreachable_since.unwrap_or_else(Instant::now));
+        let unreachable = self.unreachable_since.filter(|since| since.elapsed() >= INBOUND_TIMEOUT).map(|_| {
+            let Config { advertise, listen, .. } = &*shared.config;
+            format!(
+                "the other nodes cannot connect to it at {advertise}, and it listens on {listen}: check `advertise`, \
+                 `listen` and the firewall"
+            )
+        });
+        shared.host.set_unreachable(unreachable.clone());
+        if let Some(why) = unreachable {
+            return Check::Failed(why);
+        }
         if view.version() == 0
             || is_alone
             || matches!(quorum::check_reach(&view, node, &contact.reached), Check::Failed(_))
@@ -96,8 +115,14 @@ impl Progress {
             return Check::Failed(format!("it has no link in both directions with {missed}, unlike other nodes"));
         }
         let in_contact_for = self.in_contact_since.get_or_insert_with(Instant::now).elapsed();
+        let inherited = check_inherited(&view, node, &contact.reached);
         if !shared.host.context().takes_entries() {
-            return Check::Warned("it cannot catch up, because its disk is full".to_owned());
+            return match inherited {
+                Check::Failed(why) => Check::Failed(format!("{why}, and its disk is full")),
+                Check::Passed | Check::Warned(_) => {
+                    Check::Warned("it cannot catch up, because its disk is full".to_owned())
+                }
+            };
         }
         let may_elect = |shard: &&Arc<ShardInfo>| has_quorum(shard, |voter| contact.reached.contains(&voter));
         let has_leader = |shard: &Arc<ShardInfo>| {
@@ -110,7 +135,7 @@ impl Progress {
             return Check::Failed(format!("shard {} has no leader yet", shard.id()));
         }
         let behind = self.targets.missing(view.version(), |shard| own(shared, shard));
-        behind.map_or_else(|| check_inherited(&view, node, &contact.reached), Check::Failed)
+        behind.map_or(inherited, Check::Failed)
     }
 
     async fn without_quorum(&mut self, shared: &NodeShared, unreached: &BTreeSet<NodeId>) -> Check {

@@ -6,6 +6,7 @@ use kv_proto::pb::admin::v1::ReplicaRole;
 use kv_tests::clients::admin::Admin;
 use kv_tests::cluster::named::{NUMBERS, NamedCluster};
 use kv_tests::cluster::settings::Settings;
+use kv_tests::ports::free_port;
 use kv_tests::servers::node::NodeProcess;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
@@ -94,6 +95,20 @@ async fn a_node_with_a_new_volume_and_address_has_rejoined_only_once_it_votes_in
         ensure!(votes, "node {node} does not vote in {shard:?}");
     }
     cluster.settled().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_on_the_wrong_port_neither_rejoins_nor_leads() -> Result<()> {
+    let mut cluster = start().await?;
+    for number in NUMBERS {
+        cluster.node_mut(number).kill().await?;
+    }
+    cluster.node_mut(1).move_to(Some([free_port()?, free_port()?]))?;
+    cluster.move_to_host(1, cluster.node(1).host())?;
+    cluster.start_missing().await?;
+    await_probe(cluster.node(1), "/readyz?rejoined", 503, "the other nodes cannot connect to it at kv1.test").await?;
+    ensure!(!Admin::to(&cluster.node(1).address()).await?.node_status().await?.may_lead);
+    wait::until("a write through another node", HANG_TIMEOUT, || cluster.write(2)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

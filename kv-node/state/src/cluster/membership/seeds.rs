@@ -115,7 +115,8 @@ fn decide(own: LocalNode<'_>, answers: &SeedResponses) -> Result<JoinMode, Strin
     let mut seeds = own.seeds.iter().zip(answers);
     match seeds.next() {
         Some((first, answer)) if !is_own(own, first, answer) => {
-            return Err(format!("{first}, the first in the list, has not created the cluster yet"));
+            let why = answer.as_ref().err().map(|why| format!(", or cannot be reached: {why}")).unwrap_or_default();
+            return Err(format!("{first}, the first in the list, has not created the cluster yet{why}"));
         }
         Some(_) | None => {}
     }
