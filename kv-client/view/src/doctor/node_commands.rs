@@ -121,12 +121,20 @@ impl ClusterState<'_> {
                 "docker compose rm --stop --force {service} && docker volume rm PROJECT_{service} && docker compose up \
                  --detach {service}"
             ),
-            Platform::Docker => format!(
-                "docker run --detach --network NETWORK --volume NEW-VOLUME:/var/lib/kv IMAGE --advertise {} --join \
-                 {members}{}{open}",
-                shell_word(address),
-                self.secret_flag()
-            ),
+            Platform::Docker => {
+                // A single container's default address would lead the new container to itself.
+                let (members, first) = if members.starts_with("127.0.0.1:") {
+                    ("FIRST:7001", "  # after running the first container with --advertise FIRST:7001")
+                } else {
+                    (members.as_str(), "")
+                };
+                format!(
+                    "docker run --detach --network NETWORK --volume NEW-VOLUME:/var/lib/kv IMAGE --advertise {} --join \
+                     {members}{}{open}{first}",
+                    shell_word(address),
+                    self.secret_flag()
+                )
+            }
             Platform::Script(_) | Platform::Machine => {
                 format!("kv-node --data-dir EMPTY-DIR {} --join {members}{open}", self.flags(address, http))
             }
@@ -228,5 +236,7 @@ mod tests {
         let facts = in_containers("docker", |ordinal| format!("db{ordinal}"));
         assert_eq!(text(&facts, "node-down").1[0], "docker start CONTAINER");
         assert!(add_node(&facts).ends_with("IMAGE --advertise HOST:PORT --join db0:7001,db1:7001"));
+        let facts = in_containers("docker", |_| "127.0.0.1".to_owned());
+        assert!(add_node(&facts).contains("--join FIRST:7001  # after"));
     }
 }

@@ -31,10 +31,11 @@ fn describe(cluster: &ClusterState<'_>, severity: Severity, ids: &[u64]) -> Find
     let restarts = || ids.iter().flat_map(|id| within(cluster, *id, DAY_MS).map(move |time| (time, *id)));
     let (last_ms, last_node) = restarts().max().unwrap_or_default();
     let what = format!(
-        "{} had {} in the last day, most recently {} ago: the process was killed, for example for lack of memory, or it \
+        "{} had {}{} in the last day, most recently {} ago: the process was killed, for example for lack of memory, or it \
          crashed or lost power",
         cluster.names(ids),
         human::count(restarts().count(), "unclean restart"),
+        if ids.len() > 1 { " in total" } else { "" },
         human::age(cluster.facts.now_ms, last_ms),
     );
     finding(severity, "unclean-restarts", "", what)
@@ -59,7 +60,7 @@ mod tests {
         }
         assert_eq!(names(&facts), ["warning unclean-restarts nodes 2 and 3", "note unclean-restarts node 1"]);
         let (what, _) = text(&facts, "unclean-restarts");
-        assert!(what.contains("had 4 unclean restarts in the last day, most recently 9.0s ago"), "{what}");
+        assert!(what.contains("had 4 unclean restarts in total in the last day, most recently 9.0s ago"), "{what}");
         facts.now_ms += HOUR_MS;
         assert_eq!(names(&facts), ["note unclean-restarts nodes 1, 2 and 3"]);
         facts.now_ms += DAY_MS;
