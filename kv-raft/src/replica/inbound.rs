@@ -90,13 +90,16 @@ impl Replica {
             EntryPayload::Normal(_) | EntryPayload::Blank | EntryPayload::Membership(_) => None,
         });
         let (needed, transport) = (needed.sum(), &self.context.transport);
-        transport.free_bytes_below(transport.node(), needed).map_or(Ok(()), |free| {
-            Err(format!(
-                "a large deletion needs {} MiB of free disk space, and the node has {} MiB",
-                needed >> 20,
-                free >> 20
-            ))
-        })
+        let Some(free) = transport.free_bytes_below(transport.node(), needed) else { return Ok(()) };
+        let why = format!(
+            "a large deletion in shard {} needs {} MiB of free disk space, and the node has {} MiB: grow the disk, or \
+             move the replica",
+            self.shard,
+            needed >> 20,
+            free >> 20
+        );
+        self.context.note_refused_deletion(&why);
+        Err(why)
     }
 
     async fn append(&self, from: Origin, body: Bytes) -> Result<Bytes, String> {

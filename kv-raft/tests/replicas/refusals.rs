@@ -105,10 +105,9 @@ async fn a_follower_stays_behind_until_it_has_the_space_for_a_large_deletion() {
         .propose(EtcdOperation::LargeDeletion { encoded: &[], generation: 0, disk_bytes: 1000 }.command())
         .await
         .unwrap();
-    for _ in 0..20 {
-        cluster.put("b", "2").await;
-    }
-    assert!(follower.replica().status().last <= before);
+    cluster.put("b", "2").await;
+    let why = eventually("the follower refuses the entry", || follower.context.refused_deletion()).await;
+    assert!(why.contains("shard 7") && follower.replica().status().last <= before, "{why}");
     follower.transport.set_free_bytes(1000);
     cluster.converged().await;
     cluster.stop_all().await;

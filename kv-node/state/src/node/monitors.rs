@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use kv_node_base::panics::supervise;
+use kv_node_base::stalls;
 use kv_proto::pb::admin::v1::DiskLevel;
 use kv_raft::replica::DiskSpace;
 use kv_raft::tasks::SpawnBoxed as _;
@@ -42,6 +43,7 @@ pub fn spawn(
         shared.record_disk_level(shared.node(), level);
         shared.host.context().set_room(room);
         shared.host.set_disk(why);
+        stalls::record("replication", shared.host.context().refused_deletion());
         shared.admission.set_read_only(read_only);
     };
     watchers.spawn_boxed(supervise(
