@@ -131,7 +131,8 @@ async fn an_applied_write_never_fails_as_if_it_was_refused() {
     fixture.state().is_leaderless = true;
     let request = txn(&[delete("a", "z")], &[]);
     assert_eq!(call::<TxnResponse>(&fixture, Method::Txn, &request).await, Err(Error::NoLeader));
-    fixture.state().script.push_back(applied(2, &[5], true));
+    // The first call counts the keys.
+    fixture.state().script.extend([Ok(Reply::default()), applied(2, &[5], true)]);
     assert_eq!(call::<TxnResponse>(&fixture, Method::Txn, &request).await, Err(Error::TimedOut));
 }
 

@@ -46,6 +46,8 @@ pub(super) enum Content {
     Events(Vec<Arc<EncodedEvent>>, Option<Arc<Charge>>),
     /// The watch has left the feed or the backlog, and must continue at this revision.
     Detached(i64),
+    /// The same, because the feed has skipped a revision. The watch was not slow.
+    Skipped(i64),
     /// The backlog cannot serve the watch at this revision, so its stream must make the next read.
     Rejected(i64),
 }
@@ -78,7 +80,7 @@ impl Queue {
     fn ends_with(&self, events: &[Arc<EncodedEvent>]) -> bool {
         let last = self.items.iter().rev().find_map(|item| match &item.content {
             Content::Events(queued, _) => Some(queued),
-            Content::Detached(_) | Content::Rejected(_) => None,
+            Content::Detached(_) | Content::Skipped(_) | Content::Rejected(_) => None,
         });
         last.is_some_and(|last| last.iter().map(Arc::as_ptr).eq(events.iter().map(Arc::as_ptr)))
     }

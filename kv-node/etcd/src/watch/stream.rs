@@ -348,8 +348,8 @@ impl WatchStream {
                     self.batch_charges.extend(batch_charge);
                     self.send_events(item.watch_id, events);
                 }
-                Content::Detached(start) => {
-                    if !watch.is_behind() {
+                Content::Detached(start) | Content::Skipped(start) => {
+                    if !watch.is_behind() && matches!(item.content, Content::Detached(_)) {
                         self.shard.node.count_slow_watch();
                     }
                     watch.phase = Phase::Behind;

@@ -180,7 +180,12 @@ impl ReadView {
                     return Ok(());
                 }
                 if page.visit(key) {
-                    let (version, previous) = self.stored_change(&snapshot, key, commit, page.has_previous())?;
+                    let (version, previous) = match (page.slice(), page.has_previous()) {
+                        (0, has_previous) => self.stored_change(&snapshot, key, commit, has_previous)?,
+                        // The slices of a large deletion have no puts.
+                        (_, true) => (None, self.version_ended_at(&snapshot, key, commit)?),
+                        (_, false) => (None, None),
+                    };
                     page.add(&Bytes::copy_from_slice(key), version, previous);
                 }
             }
@@ -199,6 +204,20 @@ impl ReadView {
         }
         page.advance_to(shard.revisions.current + 1);
         Ok(())
+    }
+
+    fn version_ended_at(
+        &self,
+        snapshot: &Snapshot<'_>,
+        key: &[u8],
+        end: Timestamp,
+    ) -> Result<Option<Versioned>, DataError> {
+        let (store, key) = (self.store(), keys::history(self.areas().of(key), key, end));
+        store
+            .checked(snapshot.get_pinned_cf(store.table(Table::History), key))?
+            .as_deref()
+            .map(to_versioned)
+            .transpose()
     }
 
     /// Returns the version that a commit wrote and, on request, the one that it replaced. They are neighbours in the

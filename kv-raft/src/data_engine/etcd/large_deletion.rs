@@ -2,15 +2,17 @@
 //! (docs/adr/0110).
 //!
 //! The pass reads the keys in order, and writes their old versions and index rows to SST files. Range tombstones remove
-//! the current versions. The journal gets one row for each slice of the keys, so that watchers can read it in parts:
+//! the current versions. Unless they fit into the command's own journal row, the keys follow it in slices, so that
+//! watchers can read them in parts:
 //!
 //! ```text
 //! history   a ends at 50, b ends at 50, c ends at 50, ...
-//! journal   50: revision 7, a b    51: revision 7, c d    52: revision 7, e
+//! journal   50: revision 7, a    51: revision 7, b c    52: revision 7, d e
 //! ```
 //!
-//! Invariants: the files are ingested atomically with the chunk's other rows; every version ends at the commit of the
-//! first slice, so no timestamp shows a part of the deletion; all slices have the final total of replaced bytes.
+//! Invariants: the files are ingested atomically with the chunk's other rows; every version ends at the command's
+//! commit, so no timestamp shows a part of the deletion; a slice has only deletions; all rows have the final total of
+//! replaced bytes.
 //!
 //! Not here: choosing the ranges (`state_machine::etcd`); the ingestion (`large_chunk`); native range deletions, which
 //! take several commands (`state_machine::range_deletion`).
@@ -291,6 +293,8 @@ impl AscendingRows {
 /// slices wait in scratch files.
 struct JournalSlices {
     directory: ScratchDir,
+    /// The keys of the command's own edits.
+    first: Vec<u8>,
     /// The sizes of the files.
     full: Vec<usize>,
     last: Vec<u8>,
@@ -300,13 +304,11 @@ struct JournalSlices {
 impl JournalSlices {
     fn new(store: &Store) -> Result<Self, DataError> {
         let directory = store.checked(ScratchDir::new(store, "journal"))?;
-        Ok(Self { directory, full: Vec::new(), last: Vec::new(), last_keys: 0 })
+        Ok(Self { directory, first: Vec::new(), full: Vec::new(), last: Vec::new(), last_keys: 0 })
     }
 
-    /// Adds a key that must be in the first slice, as all puts must.
     fn begin_with(&mut self, key: &[u8]) {
-        rows::write_changed_key(&mut self.last, key);
-        self.last_keys += 1;
+        rows::write_changed_key(&mut self.first, key);
     }
 
     fn add(&mut self, store: &Store, key: &[u8]) -> Result<(), DataError> {
@@ -323,8 +325,11 @@ impl JournalSlices {
     }
 
     fn into_slices(self, store: &Store) -> impl Iterator<Item = Result<Vec<u8>, DataError>> {
-        let Self { directory, full, last, .. } = self;
+        let Self { directory, mut first, full, mut last, .. } = self;
+        if full.is_empty() {
+            first.append(&mut last);
+        }
         let read = move |(bytes, number)| store.checked(store.checked(directory.open(number))?.read_at(0, bytes));
-        full.into_iter().zip(0..).map(read).chain([Ok(last)])
+        [Ok(first)].into_iter().chain(full.into_iter().zip(0..).map(read)).chain((!last.is_empty()).then_some(Ok(last)))
     }
 }

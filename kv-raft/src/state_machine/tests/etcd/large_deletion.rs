@@ -128,9 +128,9 @@ async fn pages_of_events_end_anywhere_in_a_large_deletion_and_no_timestamp_shows
         position = page.reached;
         pages.push(page.changes);
     }
-    assert_eq!(pages.iter().map(Vec::len).collect::<Vec<_>>(), [8, 8, 8, 5, 1]);
+    assert_eq!(pages.iter().map(Vec::len).collect::<Vec<_>>(), [1, 8, 8, 8, 4, 1]);
     let commit = pages[0][0].commit;
-    assert!(pages[..4].iter().flatten().all(|change| change.version.is_none() && change.commit == commit));
+    assert!(pages[..5].iter().flatten().all(|change| change.version.is_none() && change.commit == commit));
     let exists_at = |at| view.get_at(&key(29), at).unwrap().is_some();
     assert_eq!([exists_at(Timestamp(commit.0 - 1)), exists_at(commit)], [true, false]);
 }
@@ -183,7 +183,7 @@ async fn a_change_never_gets_the_end_of_an_earlier_version_whose_successor_was_c
     shard.engine.store().delete(&mut batch, Table::History, keys::history(view.areas().of(&key(19)), &key(19), commit));
     shard.engine.store().write(batch).unwrap();
     let changes = view.changes_after(commit, &KeyRange::all(), usize::MAX).unwrap().changes;
-    assert_eq!(changes.len(), 12);
+    assert_eq!(changes.len(), 19);
     assert!(changes.iter().all(|change| change.commit > commit), "a reader at that position would skip them");
 }
 
