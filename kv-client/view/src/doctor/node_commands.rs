@@ -52,6 +52,16 @@ impl ClusterState<'_> {
         }
     }
 
+    /// Returns the command that shows the log of a node's previous process, unless [`Self::last_exit`] shows it.
+    pub(super) fn previous_log(&self, node: u64) -> Option<String> {
+        match self.platform_of(node) {
+            Platform::Kubernetes(pod) => Some(pod.kubectl(&format!("logs --previous {}", pod.name))),
+            Platform::Compose(service) => Some(format!("docker compose logs --since 24h {service}")),
+            Platform::Docker => Some("docker logs --since 24h CONTAINER".to_owned()),
+            Platform::Script(_) | Platform::Machine => None,
+        }
+    }
+
     /// Returns a command that runs `command` where a node's files are.
     pub(super) fn beside(&self, node: u64, command: &str) -> String {
         match self.platform_of(node) {
@@ -223,6 +233,7 @@ mod tests {
         assert_eq!(text(&facts, "node-down").1, expected.map(|rest| format!("kubectl --namespace shop {rest}")));
         let cluster = ClusterState::new(&facts);
         assert_eq!(cluster.beside(1, "df"), "kubectl --namespace shop exec my-kv-0 -- df");
+        assert_eq!(cluster.previous_log(1).unwrap(), "kubectl --namespace shop logs --previous my-kv-0");
         assert!(add_node(&facts).contains("scale statefulset my-kv --replicas 4 "));
         assert!(!cluster.join("my-kv-0.my-kv-nodes.shop.svc:7001", "").contains("delete"), "that pod is healthy");
     }

@@ -2,7 +2,7 @@
 //!
 //! Not here: nodes that are still down (`unreachable`); recording the restarts (kv-node-base, `restarts`).
 
-use super::{ClusterState, Finding, Severity, finding, shared_finding};
+use super::{ClusterState, Finding, Severity, finding, help, shared_finding};
 use crate::human;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -40,6 +40,9 @@ fn describe(cluster: &ClusterState<'_>, severity: Severity, ids: &[u64]) -> Find
     );
     finding(severity, "unclean-restarts", "", what)
         .help("see why it ended", cluster.last_exit(last_node))
+        .help_all(
+            cluster.previous_log(last_node).map(|log| help("if it crashed, read its log", log)).into_iter().collect(),
+        )
         .help("if it ran out of memory, raise its limit or lower memory_budget; compare them", "kvctl capacity")
 }
 
