@@ -57,6 +57,10 @@ func (l *load) openWatch(index int, prefix string) clientv3.WatchChan {
 
 // driveWatched drives writes to the objects, and waits until each watch has had one event per new version of its keys.
 func (l *load) driveWatched(before []*mvccpb.KeyValue, watches []*watch, write operation) (writes, events result) {
+	// A watch starts at its server's revision. A linearizable read waits until that server has applied the fill.
+	for _, connection := range l.connections {
+		l.revision(connection)
+	}
 	var delays recorder
 	streams := make([]clientv3.WatchChan, len(watches))
 	for index, w := range watches {
