@@ -78,6 +78,11 @@ pub trait Node: Send + Sync {
     /// Returns the unit in which the time without a leader is counted.
     fn election_timeout(&self) -> Duration;
 
+    /// Returns the number of keys from which a large deletion is faster than an ordinary one.
+    fn large_deletion_keys_min(&self) -> i64 {
+        4096
+    }
+
     /// Makes one attempt to change the pin with this id.
     async fn pin(&self, id: u64, change: PinChange, timeout: Duration) -> Result<(), ServiceError>;
 

@@ -29,9 +29,6 @@ use crate::range::collector::Collector;
 use crate::shard::{Shard, accepted, reply_bytes};
 use crate::validate;
 
-/// From this number of keys on, a large deletion is faster than an ordinary one.
-const LARGE_DELETION_KEYS_MIN: i64 = 4096;
-
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Serves Put or DeleteRange. Returns the encoded response.
@@ -124,7 +121,7 @@ async fn delete_ranges(shard: &Shard, caller: &dyn Caller, txn: &TxnRequest, cal
         let counted =
             shard.node.follow_up(Call { serializable: true, ..Kind::Page(count).into() }, COUNT_TIMEOUT).await;
         let page = counted.ok().and_then(|reply| reply.page);
-        call.is_large_deletion = page.is_some_and(|page| page.count >= LARGE_DELETION_KEYS_MIN);
+        call.is_large_deletion = page.is_some_and(|page| page.count >= shard.node.large_deletion_keys_min());
     }
     let reply = shard.call(caller, call).await?;
     if reply.refusal() != Refusal::TooLarge || call.is_large_deletion {

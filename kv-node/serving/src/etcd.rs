@@ -210,6 +210,12 @@ impl kv_etcd::node::Node for ServedKeyspace {
         leadership::election_timeout(self.server.shared())
     }
 
+    /// The simulation's store has few keys.
+    #[cfg(feature = "sim")]
+    fn large_deletion_keys_min(&self) -> i64 {
+        2
+    }
+
     async fn pin(&self, id: u64, change: PinChange, timeout: Duration) -> Result<(), ServiceError> {
         self.server.etcd_pin(&self.name, id, change, timeout).await
     }

@@ -127,6 +127,8 @@ pub(in crate::data_engine) fn write(
         replica.deletions.fetch_add(range.keys.cast_unsigned(), Ordering::Relaxed);
     }
     pass.finish(progress)?;
+    #[cfg(feature = "sim")]
+    crate::simulated::count("large_deletions");
     if began.elapsed() >= LEASE_GRACE_FROM {
         // The leader loads its leases again, and then gives them time for the renewals that have waited.
         replica.leased.forget();
