@@ -1,5 +1,5 @@
 //! The soak's gRPC load, on a range keyspace: registers, counters, deletes, cross-shard transactions, snapshot reads,
-//! scans, TTLs and watches. It also reads static keys, which are written once before the first step.
+//! scans, TTLs, watches and large values. It also reads static keys, which are written once before the first step.
 //!
 //! Invariants: it uses only features of the release that the soak upgrades from.
 //!
@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::task::block_in_place;
 
 use super::expiry::{ExpiringKeys, TTL};
+use super::large_values;
 use super::round::{RETENTION_SECONDS, Round, Ticket, value};
 use super::tally::Tally;
 use crate::clients::caller::Caller;
@@ -54,7 +55,11 @@ fn static_key(number: u64) -> String {
     format!("{}/static/{number}", region(number))
 }
 
-/// Creates the keyspace and its static keys.
+fn large_key(index: u64) -> String {
+    format!("{}/large/{index}", region(index))
+}
+
+/// Creates the keyspace, its static keys and its large values.
 pub(super) async fn prepare(cluster: &Cluster) -> Result<()> {
     let request = CreateKeyspaceRequest {
         name: KEYSPACE.to_owned(),
@@ -70,6 +75,9 @@ pub(super) async fn prepare(cluster: &Cluster) -> Result<()> {
         let batch =
             numbers.iter().fold(keyspace.batch(), |batch, number| batch.put(static_key(*number), value(*number)));
         batch.await?;
+    }
+    for index in 0..large_values::KEYS {
+        keyspace.put(large_key(index), large_values::value(index, 0)).await?;
     }
     Ok(())
 }
@@ -146,6 +154,18 @@ impl GrpcRound {
         Ok(())
     }
 
+    async fn read_large(&self, index: u64) -> Result<()> {
+        let key = large_key(index);
+        let is_right = self.keyspace.get(&key).await?.is_some_and(|entry| large_values::is_intact(index, &entry.value));
+        self.tally.verdict("large_values", 1, (!is_right).then(|| format!("{key} is missing or damaged")));
+        Ok(())
+    }
+
+    async fn write_large(&self, index: u64, number: u64) -> Result<()> {
+        self.keyspace.put(large_key(index), large_values::value(index, number)).await?;
+        Ok(())
+    }
+
     async fn write_expiring(&self, number: u64) -> Result<()> {
         let key = format!("{}/expiring/{number}", region(number));
         let put = async { Ok(self.keyspace.put(&key, value(number)).ttl(TTL).await.map(drop)?) };
@@ -167,7 +187,9 @@ impl Round for GrpcRound {
         let pair = [index, index + 1].map(|index| self.key("pair", index));
         let at = self.latest_version.load(Ordering::Relaxed);
         let call = match percentile {
-            0..15 => return self.read_static(choice % STATIC_KEYS).await,
+            0 => return self.write_large(choice % large_values::KEYS, number).await,
+            1 => return self.read_large(choice % large_values::KEYS).await,
+            2..15 => return self.read_static(choice % STATIC_KEYS).await,
             15..23 => return self.write_expiring(number).await,
             23..31 => return self.expiring.read(choice, &self.tally, |key| self.exists(key)).await,
             31..37 => return self.increment(self.key("counter", index)).await,

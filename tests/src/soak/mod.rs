@@ -16,6 +16,7 @@ mod redis_pool;
 mod etcd;
 mod round;
 mod expiry;
+mod large_values;
 mod tally;
 mod availability;
 mod resources;
