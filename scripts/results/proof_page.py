@@ -47,6 +47,7 @@ def page(parts: Sequence[Part], stages: Mapping[str, Sequence[str]]) -> str:
         "Fuzzing": fuzzing(runs.of_kind("fuzz")),
         "Mutants": mutants(runs.of_kind("mutants")),
         "Coverage": coverage(runs.of_kind("coverage")),
+        "Advisories": advisories(runs.of_kind("advisories")),
     }
     blocks = [block for title, blocks in sections.items() if blocks for block in (f"## {title}", *blocks)]
     return "\n\n".join([INTRODUCTION, summary(parts), *blocks]) + "\n"
@@ -249,6 +250,16 @@ def mutants(runs: Runs) -> list[str]:
     if missed := [f"`{run.text('name')}`" for run in runs if run.is_missed_mutant]:
         text += f" **Missed**: {listed(missed)}."
     return [paragraph(text)]
+
+
+def advisories(runs: Runs) -> list[str]:
+    return [
+        paragraph(
+            f"cargo-deny checked the Rust dependencies against {'a local copy of ' if run.number('local_copy') else ''}"
+            f"the [RustSec database](https://rustsec.org) as of {run.text('newest')}. The check omits later advisories."
+        )
+        for run in runs
+    ]
 
 
 def coverage(runs: Runs) -> list[str]:

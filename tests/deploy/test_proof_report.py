@@ -270,6 +270,12 @@ class Figures(unittest.TestCase):
         self.assertIn("| kv-raft | 3,000 | 66.6% |", text)
         self.assertIn("2 missed (fuzzing, mutants).", goals(parts))
 
+    def test_the_advisories_state_the_date_and_origin_of_their_database(self) -> None:
+        for is_local in (0, 1):
+            text = page_of(passed("outside", {"kind": "advisories", "newest": "2026-08-21", "local_copy": is_local}))
+            self.assertIn("as of 2026-08-21", text)
+            self.assertEqual("a local copy" in text, is_local)
+
 
 class Goals(unittest.TestCase):
     """The verdicts for contributors."""
