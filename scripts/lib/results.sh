@@ -59,7 +59,7 @@ run_part() {
     plan "${remaining[@]}"
     proof_results begin "$PART" "${choice[@]}" --known "$known" --plan "${PLAN[*]}" --logs "$LOGS" \
         --commit "$(tested_commit)" --committed "$(TZ=UTC git log -1 --format=%cd --date=iso-strict-local)" \
-        --code "$(code_hash)" --seed "$TEST_SEED" --machine "$(machine)"
+        --code "$(code_hash)" --seed "$TEST_SEED" --machine "$(machine)" ${ONLY_CHANGED:+--changed}
     # Recorded first, because a test that is stopped may blame the nodes that were stopped with it.
     trap 'proof_results close "$PART" || true; stop_stages; exit 130' INT TERM HUP
     run_stages "$jobs"

@@ -13,7 +13,7 @@ from pathlib import Path
 from markdown import replace_block
 from proof_goals import goals
 from proof_page import page
-from proof_records import PARTS, Plan, Record, Result
+from proof_records import PARTS, Part, Plan, Record, Result
 from proof_store import Store, read_parts
 from proof_summary import README_OMISSIONS_MAX, summary
 
@@ -68,13 +68,30 @@ def resume(store: Store, arguments: argparse.Namespace) -> None:
     print(part.records[-1].seed if resumes and part.records else "")
 
 
+def all_mutants(root: Path) -> set[str]:
+    return {file.stem for file in root.glob("tests/mutants/*.patch")}
+
+
+def unchanged_mutants(root: Path, part: Part) -> set[str]:
+    """The mutants whose patch is as it was when a test caught it. A commit that the clone lacks counts as a change."""
+
+    def is_unchanged(name: str, commit: str) -> bool:
+        command = ["git", "diff", "--quiet", commit, "--", f"tests/mutants/{name}.patch"]
+        return subprocess.run(command, cwd=root, capture_output=True, check=False).returncode == 0
+
+    catches = part.catches("mutants", all_mutants(root))
+    return {run.text("name") for run in catches if is_unchanged(run.text("name"), run.text("commit"))}
+
+
 def begin(store: Store, arguments: argparse.Namespace) -> None:
     part = store.read(arguments.part)
     conditions = {name: getattr(arguments, name) for name in ("commit", "committed", "code", "seed", "machine")}
     attempt = Record(stage="", result=Result.PLANNED, date=date.today().isoformat(), **conditions)
     # The stage of the mutants takes hours, so it resumes at a mutant, unless --stage names it.
     keeps_catches = not arguments.only and part.resumes(restart=arguments.restart, only=[])
-    mutants = {file.stem for file in arguments.root.glob("tests/mutants/*.patch")} if keeps_catches else set()
+    mutants = all_mutants(arguments.root) if keeps_catches else set()
+    if arguments.changed:
+        mutants = unchanged_mutants(arguments.root, part)
     records = part.opening(attempt, Plan(arguments.stages, arguments.known, arguments.plan), mutants)
     store.append(part.name, records)
     store.logs(part.name).symlink_to(arguments.logs)
@@ -126,6 +143,7 @@ def parse_arguments() -> argparse.Namespace:
         commands[run].add_argument("--stages", type=str.split, required=True)
     for name in ("commit", "committed", "code", "seed", "machine"):
         commands[begin].add_argument(f"--{name}", required=True)
+    commands[begin].add_argument("--changed", action="store_true", help="keeps the catches of unchanged mutants")
     commands[begin].add_argument("--logs", type=Path, required=True)
     commands[begin].add_argument("--known", type=str.split, required=True, help="all stages, and those that they need")
     commands[begin].add_argument("--plan", type=str.split, required=True, help="the stages of this attempt")

@@ -260,6 +260,17 @@ class ProofResults(unittest.TestCase):
         self.assertCountEqual([commit for _, commit in part.tested_commits], [before, fix])
         self.assertEqual(self.attempt(MUTANTS_PART), ["one", "two"])
 
+    def test_changed_runs_only_the_mutants_whose_patch_differs(self) -> None:
+        (self.root / "tests/mutants").mkdir()
+        self.commit("tests/mutants/one.patch")
+        self.commit("tests/mutants/two.patch")
+        self.attempt(MUTANTS_PART)
+        (self.root / "tests/mutants/two.patch").write_text("rebased")
+        self.commit("fix.rs")
+        self.assertEqual(self.attempt(MUTANTS_PART, ONLY_CHANGED="true"), ["two"])
+        self.assertEqual(self.attempt(MUTANTS_PART, ONLY_CHANGED="true"), [])
+        self.assertEqual(self.part("mutants").runs.values("caught"), [1, 1])
+
     def test_a_check_that_the_coverage_run_skips_makes_the_part_incomplete(self) -> None:
         shutil.copy(SCRIPTS / "coverage", self.root / "scripts")
         # The last library that the script reads.
