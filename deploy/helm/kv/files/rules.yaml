@@ -62,7 +62,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} refuses leadership: check its clock"
+          summary: "{{ $labels.instance }} refuses leadership: check its clock and its address"
           runbook: docs/monitoring.md#kvclockoff
       - alert: KvDiskSlow
         expr: histogram_quantile(0.99, rate(kv_stage_seconds_bucket{stage="fsync"}[5m])) > 0.1

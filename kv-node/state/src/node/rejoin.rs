@@ -1,12 +1,14 @@
 //! The additional check of `/readyz?rejoined`: whether an orchestrator may stop the next node.
 //!
 //! A node has rejoined once it has links in both directions to a quorum and to every node that those nodes reach, its
-//! voters have caught up, and it has taken over the replicas of a lost node at its address.
+//! voters have caught up, and it has taken over the replicas of a lost node at its address. Until then, the check also
+//! keeps a node from leading while no other node can connect to it.
 //!
 //! Invariants:
 //! - once the check has passed, it never fails again, so a later outage does not make the remaining nodes unready;
 //! - it waits only for what the running nodes can achieve. If they cannot form a quorum, because the others are known to
 //!   be down, it gives a warning and goes on checking. Otherwise an update could not repair the other nodes;
+//! - a full disk fails the check only while the node lacks the replicas of a lost node;
 //! - a peer that times out or rejects this node is not known to be down, because the fault may be this node's.
 //!
 //! Not here: the checks of plain `/readyz` (`catch_up`, `secret_check`), which do not wait for unreachable nodes.

@@ -85,7 +85,7 @@ impl EtcdMetrics {
         let help = "Requests and streams of etcd clients, by method and result";
         registry.register("kv_etcd_requests", help, own.requests.clone());
         registry.register("kv_etcd_watches", "Open watches of etcd clients", own.watches.clone());
-        let help = "Times that an etcd watch fell behind and had to catch up";
+        let help = "Times that a slow etcd watch fell behind and had to catch up";
         registry.register("kv_etcd_slow_watches", help, own.slow_watches.clone());
         // A family without a series is not exported.
         own.requests.get_or_create(&[("method", "Range"), ("result", "ok")]).inc_by(0);

@@ -105,6 +105,10 @@ async fn a_node_on_the_wrong_port_neither_rejoins_nor_leads() -> Result<()> {
     }
     cluster.node_mut(1).move_to(Some([free_port()?, free_port()?]))?;
     cluster.move_to_host(1, cluster.node(1).host())?;
+    // Of these two, only node 1 can ask for a vote, so it leads until node 3 returns.
+    cluster.node_mut(2).start().await?;
+    cluster.node_mut(1).start().await?;
+    wait::until("node 1 to lead", HANG_TIMEOUT, || cluster.write(1)).await?;
     cluster.start_missing().await?;
     await_probe(cluster.node(1), "/readyz?rejoined", 503, "the other nodes cannot connect to it at kv1.test").await?;
     ensure!(!Admin::to(&cluster.node(1).address()).await?.node_status().await?.may_lead);
