@@ -172,8 +172,13 @@ impl Host {
     pub async fn start(&self, spec: ReplicaSpec) -> Result<Arc<Replica>, StartError> {
         let replica = Replica::start(&self.context, spec).await?;
         self.replicas.write().insert(replica.shard(), Arc::clone(&replica));
-        self.review(&self.refusals.lock(), &replica);
+        self.update_may_lead(&replica);
         Ok(replica)
+    }
+
+    /// Decides whether a replica may lead. The node's monitors repeat this for all replicas, once they run.
+    pub fn update_may_lead(&self, replica: &Replica) {
+        self.review(&self.refusals.lock(), replica);
     }
 
     /// Creates and destroys replicas to match the view. Returns false if a step failed and must be retried.
