@@ -68,13 +68,18 @@ async fn disk_explains_the_files_and_compact_frees_only_garbage_on_a_read_only_n
     let advice = advice.await?;
     ensure!(advice.contains("kvctl disk --node 1") && advice.contains("kvctl compact --node 1"), "{advice}");
     ensure!(states(&json(&cluster, "compact --node 1", 0).await?, "nodes") == ["finished"]);
-    let bytes = data_files::bytes(cluster.node(1))?;
-    ensure!(bytes.abs_diff(3 * KEYSPACE_BYTES) < KEYSPACE_BYTES / 4, "the files have {bytes} bytes");
-    ensure!(snapshot.get("0").await?.is_some_and(|entry| entry.value == value));
-
     let is_near = |found: u64, expected: u64| found.abs_diff(expected) < KEYSPACE_BYTES / 4;
     let usage = json(&cluster, "disk", 0).await?;
-    ensure!(is_near(number(&usage, "/nodes/0/data/total_bytes")?, bytes), "{usage}");
+    ensure!(is_near(number(&usage, "/nodes/0/data/total_bytes")?, 3 * KEYSPACE_BYTES), "{usage}");
+    // RocksDB may be writing the output of a compaction of its own.
+    wait::until("the files to agree", HANG_TIMEOUT, || async {
+        let bytes = data_files::bytes(cluster.node(1))?;
+        ensure!(is_near(bytes, 3 * KEYSPACE_BYTES), "the files have {bytes} bytes");
+        Ok(())
+    })
+    .await?;
+    ensure!(snapshot.get("0").await?.is_some_and(|entry| entry.value == value));
+
     ensure!(number(&usage, "/nodes/0/log_bytes")? > 0 && number(&usage, "/nodes/0/other_bytes")? > 0, "{usage}");
     let keyspaces = usage.get("keyspaces").and_then(Value::as_array).context("no keyspaces")?;
     for kind in ["live", "retained", "pinned"] {
