@@ -3,7 +3,7 @@
 import unittest
 
 from drivers import ORDERED, FailedError, Handle, clients, connect, for_each_client, fresh, nodes
-from nodes import WAIT_SECONDS, problems, until
+from nodes import WAIT_SECONDS, await_recovery
 from tiers import long_tier
 
 
@@ -108,7 +108,7 @@ class Watches(unittest.TestCase):
         self.assertEqual(writer.refusal("get", key=key, timeout_ms=2500).reason, "DEADLINE_EXCEEDED")
         for node in nodes():
             node.start()
-        until(lambda: self.assertLessEqual(problems(nodes()), {"unclean-restarts"}))
+        await_recovery(nodes())
         writer.put(key, "third")
         for watch in watches:
             self.assertEqual(
@@ -135,4 +135,4 @@ class Watches(unittest.TestCase):
                 node.await_probes()
         for kv in watchers:
             kv.call("close")
-        until(lambda: self.assertLessEqual(problems(nodes()), {"unclean-restarts"}))
+        await_recovery(nodes())

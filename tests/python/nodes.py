@@ -140,6 +140,16 @@ def problems(nodes: Sequence[Node]) -> set[str]:
     return {one["problem"] for one in json.loads(result.stdout)["findings"] if one["severity"] != "note"}
 
 
+def await_recovery(nodes: Sequence[Node]) -> None:
+    """Waits until doctor reports no problem except the kills of the test itself."""
+
+    def check() -> None:
+        remaining = problems(nodes) - {"unclean-restarts"}
+        assert not remaining, remaining
+
+    until(check)
+
+
 def await_catalog(nodes: Sequence[Node]) -> None:
     """Waits until all nodes have the newest catalog version. A change waits only briefly for a slow node."""
     newest = 0

@@ -9,7 +9,7 @@ from typing import Any
 from redis import AuthenticationError, BusyLoadingError, Redis
 
 from compare import contents
-from nodes import BINARIES, WAIT_SECONDS, Node, await_catalog, run, until
+from nodes import BINARIES, WAIT_SECONDS, Node, await_catalog, await_recovery, run, until
 from ports import grpc_port, redis_cluster_port, redis_port
 from support.redis_cluster import OK, connect, control, create_database, redis_cluster, reset_database, shards
 from support.wire import Connection, Reply, Word
@@ -103,7 +103,8 @@ def restart(*chosen: Node) -> None:
         node.start()
     for node in chosen:
         node.await_probes()
-    until(lambda: change("doctor"))
+    await_recovery(nodes)
+    await_catalog(nodes)
 
 
 class TemporaryRefusals(SecureCluster):
