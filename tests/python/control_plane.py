@@ -22,7 +22,8 @@ sys.path.append(str(ROOT / "tests/identity"))
 
 from record_tokens import SECRET, api_server, etcd_server, running
 
-CRDS = Path(os.environ.get("KUBERNETES_CRDS", "/nonexistent"))
+# kubectl does not follow a link to a directory.
+CRDS = Path(os.environ.get("KUBERNETES_CRDS", "/nonexistent")).resolve()
 CLONE_NEWNET = 0x4000_0000
 # An address that is reserved for documentation.
 REMOTE_ADDRESS = "192.0.2.1"
