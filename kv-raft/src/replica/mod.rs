@@ -182,8 +182,8 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Opens or creates a local replica. It accepts messages when this returns. The future is boxed, or the caller's
-    /// crate would compile all of openraft.
+    /// Opens or creates a local replica. When this returns, it accepts messages and reports its stored membership. The
+    /// future is boxed, or the caller's crate would compile all of openraft.
     pub fn start(context: &RaftContext, spec: ReplicaSpec) -> BoxFuture<'_, Result<Arc<Self>, StartError>> {
         Box::pin(Self::open(context, spec))
     }
@@ -230,6 +230,8 @@ impl Replica {
         let raft = openraft::Raft::new(replica.0, Arc::new(config), network, store, machine)
             .await
             .map_err(|e| StartError::Consensus(e.to_string()))?;
+        // The metrics list no voters until the Raft core first publishes them. If the core fails, `observe` reports it.
+        let _ = raft.metrics().changed().await;
 
         let started = Arc::new_cyclic(|this| Self {
             shard,

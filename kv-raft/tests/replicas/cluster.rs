@@ -50,6 +50,18 @@ async fn a_new_group_elects_a_leader_without_its_preferred_replica_which_joins_l
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_replica_reports_its_voters_as_soon_as_it_has_started() {
+    let mut cluster = Cluster::start(1, awake()).await;
+    cluster.put("key", "value").await;
+    for _ in 0..5 {
+        cluster.kill(NodeId(1)).await;
+        let voters = cluster.restart(NodeId(1), ReplicaId(1)).await.standing().voters;
+        assert_eq!(Vec::from_iter(voters), [(ReplicaId(1), NodeId(1))]);
+    }
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_missed_purged_entries_gets_a_snapshot() {
     let timing = Timing { log_entries_kept: 5, ..stable() };
     let mut cluster = Cluster::start(3, timing).await;

@@ -172,13 +172,8 @@ impl Host {
     pub async fn start(&self, spec: ReplicaSpec) -> Result<Arc<Replica>, StartError> {
         let replica = Replica::start(&self.context, spec).await?;
         self.replicas.write().insert(replica.shard(), Arc::clone(&replica));
-        self.update_may_lead(&replica);
+        self.review(&self.refusals.lock(), &replica);
         Ok(replica)
-    }
-
-    /// Decides whether a replica may lead. The node's monitors repeat this for all replicas, once they run.
-    pub fn update_may_lead(&self, replica: &Replica) {
-        self.review(&self.refusals.lock(), replica);
     }
 
     /// Creates and destroys replicas to match the view. Returns false if a step failed and must be retried.
@@ -335,7 +330,7 @@ impl Host {
     /// Updates whether a replica may lead.
     fn review(&self, refusals: &LeadershipBlockers, replica: &Replica) {
         let voters = || replica.standing().voters.into_iter().map(|(_, node)| node);
-        // A replica that has just started may not report any voter yet.
+        // A new replica has no voters until it receives its first entries.
         let is_alone = || voters().eq([self.node]);
         let has_successor = || voters().any(|node| node != self.node && self.context.transport().has_room(node));
         replica.set_may_lead(!self.stopping.load(Ordering::Acquire) && refusals.allow(is_alone, has_successor));

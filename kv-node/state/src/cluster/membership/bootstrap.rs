@@ -74,8 +74,6 @@ pub async fn bootstrap(host: &Arc<Host>, identity: &Identity, config: &Config) -
             Ok(()) => return Ok(()),
             Err(BootstrapError::Store(StoreError::NotLeader(_) | StoreError::Changed | StoreError::OutcomeUnknown)) => {
                 tokio::time::sleep(RETRY_BACKOFF).await;
-                // At its start the replica did not yet report that it is the only voter, and no monitor runs yet.
-                host.update_may_lead(&replica);
             }
             Err(error) => return Err(error),
         }
