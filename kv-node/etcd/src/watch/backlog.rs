@@ -240,7 +240,7 @@ impl Backlog {
             let last_item = if !events.is_empty() && !queue.try_push_events(id, watch, events, page.charge.as_ref()) {
                 Content::Rejected(watch.start)
             } else if page.next >= feed_start {
-                Content::Detached(page.next)
+                Content::Detached { next: page.next, is_slow: false }
             } else {
                 watch.start = page.next;
                 *turn = self.reads;

@@ -44,10 +44,8 @@ pub(super) struct Delivery {
 pub(super) enum Content {
     /// Very many events come with the charge for their batch, which their watches share.
     Events(Vec<Arc<EncodedEvent>>, Option<Arc<Charge>>),
-    /// The watch has left the feed or the backlog, and must continue at this revision.
-    Detached(i64),
-    /// The same, because the feed has skipped a revision. The watch was not slow.
-    Skipped(i64),
+    /// The watch has left the feed or the backlog, and must continue at the revision `next`.
+    Detached { next: i64, is_slow: bool },
     /// The backlog cannot serve the watch at this revision, so its stream must make the next read.
     Rejected(i64),
 }
@@ -80,7 +78,7 @@ impl Queue {
     fn ends_with(&self, events: &[Arc<EncodedEvent>]) -> bool {
         let last = self.items.iter().rev().find_map(|item| match &item.content {
             Content::Events(queued, _) => Some(queued),
-            Content::Detached(_) | Content::Skipped(_) | Content::Rejected(_) => None,
+            Content::Detached { .. } | Content::Rejected(_) => None,
         });
         last.is_some_and(|last| last.iter().map(Arc::as_ptr).eq(events.iter().map(Arc::as_ptr)))
     }

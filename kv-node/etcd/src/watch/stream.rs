@@ -348,12 +348,12 @@ impl WatchStream {
                     self.batch_charges.extend(batch_charge);
                     self.send_events(item.watch_id, events);
                 }
-                Content::Detached(start) | Content::Skipped(start) => {
-                    if !watch.is_behind() && matches!(item.content, Content::Detached(_)) {
+                Content::Detached { next, is_slow } => {
+                    if is_slow {
                         self.shard.node.count_slow_watch();
                     }
                     watch.phase = Phase::Behind;
-                    self.behind.push_back((item.watch_id, start));
+                    self.behind.push_back((item.watch_id, next));
                 }
                 Content::Rejected(start) => {
                     watch.phase = Phase::Rejected;
