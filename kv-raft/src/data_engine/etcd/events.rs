@@ -206,20 +206,6 @@ impl ReadView {
         Ok(())
     }
 
-    fn version_ended_at(
-        &self,
-        snapshot: &Snapshot<'_>,
-        key: &[u8],
-        end: Timestamp,
-    ) -> Result<Option<Versioned>, DataError> {
-        let (store, key) = (self.store(), keys::history(self.areas().of(key), key, end));
-        store
-            .checked(snapshot.get_pinned_cf(store.table(Table::History), key))?
-            .as_deref()
-            .map(to_versioned)
-            .transpose()
-    }
-
     /// Returns the version that a commit wrote and, on request, the one that it replaced. They are neighbours in the
     /// history, so one seek suffices.
     fn stored_change(

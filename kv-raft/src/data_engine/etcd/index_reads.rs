@@ -13,6 +13,7 @@ use rocksdb::{DBRawIterator, ReadOptions, Snapshot};
 use super::index_rows::{IndexRows, KeyCursor};
 use super::key_index::extent_of;
 use super::segments::CountTerm;
+use crate::command::Versioned;
 use crate::data_engine::rows::{damaged, to_versioned};
 use crate::data_engine::{DataError, ReadView, ScanEntry, ScanPage, ScanSpec, Table, keys};
 
@@ -40,13 +41,11 @@ impl ValueReader<'_> {
     /// Returns the value of the version that ends at `end`, or `None` if garbage collection has removed it.
     fn read(&mut self, key: &[u8], end: Timestamp, position: usize) -> Result<Option<Bytes>, DataError> {
         let Self { view, snapshot, .. } = *self;
+        if end < Timestamp::MAX {
+            return Ok(view.version_ended_at(snapshot, key, end)?.map(|version| version.value));
+        }
         let store = view.store();
         let value_of = |row: &[u8]| to_versioned(row).map(|version| version.value);
-        if end < Timestamp::MAX {
-            let key = keys::history(extent_of(view.progress()), key, end);
-            let row = store.db().get_pinned_cf_opt(store.table(Table::History), key, &view.options_at(snapshot));
-            return store.checked(row)?.as_deref().map(value_of).transpose();
-        }
         let open = || store.db().raw_iterator_cf_opt(store.table(Table::Latest), view.options_at(snapshot));
         let rows = self.current.get_or_insert_with(open);
         // A step is cheaper than a seek, unless it passes deleted or newer values.
@@ -68,6 +67,18 @@ impl ReadView {
         options.set_snapshot(snapshot);
         options.fill_cache(self.fills_cache());
         options
+    }
+
+    /// Returns the version of a key that the commit at `end` replaced or deleted. Blocking.
+    pub(super) fn version_ended_at(
+        &self,
+        snapshot: &Snapshot<'_>,
+        key: &[u8],
+        end: Timestamp,
+    ) -> Result<Option<Versioned>, DataError> {
+        let (store, key) = (self.store(), keys::history(self.areas().of(key), key, end));
+        let row = store.db().get_pinned_cf_opt(store.table(Table::History), key, &self.options_at(snapshot));
+        store.checked(row)?.as_deref().map(to_versioned).transpose()
     }
 
     fn indexed_keys(&self, snapshot: &Snapshot<'_>, range: &KeyRange, at: Timestamp) -> KeyCursor<'_> {
