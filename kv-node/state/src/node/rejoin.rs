@@ -117,9 +117,9 @@ impl Progress {
             return Check::Failed(format!("it has no link in both directions with {missed}, unlike other nodes"));
         }
         let in_contact_for = self.in_contact_since.get_or_insert_with(Instant::now).elapsed();
-        let inherited = check_inherited(&view, node, &contact.reached);
+        let inherited = || check_inherited(&view, node, &contact.reached);
         if !shared.host.context().takes_entries() {
-            return match inherited {
+            return match inherited() {
                 Check::Failed(why) => Check::Failed(format!("{why}, and its disk is full")),
                 Check::Passed | Check::Warned(_) => {
                     Check::Warned("it cannot catch up, because its disk is full".to_owned())
@@ -137,7 +137,7 @@ impl Progress {
             return Check::Failed(format!("shard {} has no leader yet", shard.id()));
         }
         let behind = self.targets.missing(view.version(), |shard| own(shared, shard));
-        behind.map_or(inherited, Check::Failed)
+        behind.map_or_else(inherited, Check::Failed)
     }
 
     async fn without_quorum(&mut self, shared: &NodeShared, unreached: &BTreeSet<NodeId>) -> Check {
