@@ -1,11 +1,14 @@
 //! One request deletes many keys, beside other writes, watches and leases.
 
 use anyhow::{Result, ensure};
-use kv_tests::cluster::Cluster;
+use kv_proto::pb::etcd::shard::{Call, call::Kind};
 use kv_tests::cluster::settings::Settings;
+use kv_tests::cluster::{Cluster, data_files};
 use kv_workloads::etcd::{pb, revision_of};
 
-use super::support::{LEASE, STORE, connect, create, deletion, events, expect_events, put_many, range, watch};
+use super::support::{
+    LEASE, STORE, connect, create, deletion, events, expect_events, one_node, put_many, range, watch,
+};
 
 const KEYS: usize = 6000;
 
@@ -44,5 +47,21 @@ async fn a_large_deletion_is_one_revision_on_every_node_and_refuses_no_other_wri
     }
     let lease = etcd.call(pb::LeaseTimeToLiveRequest { id: LEASE, keys: true }).await?;
     ensure!(lease.ttl > 0 && lease.keys.is_empty(), "{} keys remain attached", lease.keys.len());
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_native_client_cannot_make_a_small_deletion_flush_the_memtables() -> Result<()> {
+    let cluster = Cluster::start(one_node()).await?;
+    let etcd = create(&cluster, "").await?;
+    etcd.put("/gone/1", "v").await?;
+    let files = data_files::sizes(cluster.node(1))?;
+    let request = Some(pb::request_op::Request::RequestDeleteRange(deletion("/gone/")));
+    let txn = pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() };
+    let call = Call { is_large_deletion: true, ..Kind::Txn(txn).into() };
+    cluster.client().await?.keyspace(STORE).etcd_read(call).await?;
+    ensure!(etcd.call(range("/gone/")).await?.count == 0);
+    let after = data_files::sizes(cluster.node(1))?;
+    ensure!(after.keys().eq(files.keys()), "the node had {files:?}, and has {after:?}");
     cluster.finish().await
 }
