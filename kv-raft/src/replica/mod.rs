@@ -230,7 +230,8 @@ impl Replica {
         let raft = openraft::Raft::new(replica.0, Arc::new(config), network, store, machine)
             .await
             .map_err(|e| StartError::Consensus(e.to_string()))?;
-        // The metrics list no voters until the Raft core first publishes them. If the core fails, `observe` reports it.
+        // The metrics list no voters until the Raft core first publishes them, which needs no I/O without
+        // `enable_leader_restore`. If the core fails, `observe` reports it.
         let _ = raft.metrics().changed().await;
 
         let started = Arc::new_cyclic(|this| Self {

@@ -86,7 +86,7 @@ impl FeedState {
             let Some(watch) = self.attachments.get(&id) else { continue };
             let Some(queue) = self.queues.get_mut(&watch.stream) else { continue };
             if !queue.try_push_events(id, watch, events, batch_charge.as_ref()) {
-                self.detach(id, true);
+                self.detach(id, |next| Content::Detached { next, is_slow: true });
             }
         }
         self.next = batch.next;
@@ -129,16 +129,16 @@ impl FeedState {
         Some(watch)
     }
 
-    fn detach(&mut self, id: AttachmentId, is_slow: bool) {
+    fn detach(&mut self, id: AttachmentId, content: fn(i64) -> Content) {
         let Some(watch) = self.remove(id) else { return };
         let Some(queue) = self.queues.get_mut(&watch.stream) else { return };
-        queue.push(id, &watch, Content::Detached { next: watch.start.max(self.next), is_slow });
+        queue.push(id, &watch, content(watch.start.max(self.next)));
     }
 
     /// Continues after a gap. The watches read the gap in the backlog, or find that it is compacted.
     fn skip_to(&mut self, next: i64) {
         while let Some(id) = self.attachments.keys().next().copied() {
-            self.detach(id, false);
+            self.detach(id, |next| Content::Detached { next, is_slow: false });
         }
         self.next = next;
         self.recent.clear();

@@ -44,7 +44,8 @@ pub(super) struct Delivery {
 pub(super) enum Content {
     /// Very many events come with the charge for their batch, which their watches share.
     Events(Vec<Arc<EncodedEvent>>, Option<Arc<Charge>>),
-    /// The watch has left the feed or the backlog, and must continue at the revision `next`.
+    /// The watch has left the feed or the backlog, and must continue at the revision `next`. It `is_slow` if it left
+    /// because its queue was full.
     Detached { next: i64, is_slow: bool },
     /// The backlog cannot serve the watch at this revision, so its stream must make the next read.
     Rejected(i64),
