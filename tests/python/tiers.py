@@ -1,6 +1,6 @@
 """Differences between the gate and the long tier, for the Python suites. The Rust counterpart is tests/tier.
 
-The gate runs unoptimised nodes on a machine that may be busy, so it asserts no upper bound on real time.
+The gate may run unoptimised nodes, on a machine that may be busy, so it asserts no upper bound on real time.
 """
 
 import os
