@@ -2,12 +2,13 @@
 
 use anyhow::{Result, ensure};
 use kv_proto::pb::etcd::shard::{Call, call::Kind};
+use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::cluster::{Cluster, data_files};
+use kv_workloads::etcd::pb::request_op::Request;
 use kv_workloads::etcd::{pb, revision_of};
 
 use super::support::{
-    LEASE, STORE, connect, create, deletion, events, expect_events, one_node, put_many, range, watch,
+    LEASE, STORE, connect, create, deletion, events, expect_events, one_node, put, put_many, range, watch,
 };
 
 const KEYS: usize = 6000;
@@ -51,17 +52,17 @@ async fn a_large_deletion_is_one_revision_on_every_node_and_refuses_no_other_wri
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_native_client_cannot_make_a_small_deletion_flush_the_memtables() -> Result<()> {
+async fn a_native_client_cannot_make_a_small_deletion_a_large_one() -> Result<()> {
     let cluster = Cluster::start(one_node()).await?;
     let etcd = create(&cluster, "").await?;
     etcd.put("/gone/1", "v").await?;
-    let files = data_files::sizes(cluster.node(1))?;
-    let request = Some(pb::request_op::Request::RequestDeleteRange(deletion("/gone/")));
-    let txn = pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() };
-    let call = Call { is_large_deletion: true, ..Kind::Txn(txn).into() };
+    etcd.put("/gone/2", "v").await?;
+    let mut stream = watch(&etcd, "/", 0).await?;
+    let operations = [Request::RequestDeleteRange(deletion("/gone/")), Request::RequestPut(put("/last", 0))];
+    let success = operations.map(|request| pb::RequestOp { request: Some(request) }).into();
+    let call = Call { is_large_deletion: true, ..Kind::Txn(pb::TxnRequest { success, ..Default::default() }).into() };
     cluster.client().await?.keyspace(STORE).etcd_read(call).await?;
-    ensure!(etcd.call(range("/gone/")).await?.count == 0);
-    let after = data_files::sizes(cluster.node(1))?;
-    ensure!(after.keys().eq(files.keys()), "the node had {files:?}, and has {after:?}");
+    // A large deletion would list the put before the second key.
+    expect_events(&mut stream, &["DELETE /gone/1 4", "DELETE /gone/2 4", "PUT /last 4"]).await?;
     cluster.finish().await
 }
