@@ -52,6 +52,19 @@ async fn a_large_deletion_is_one_revision_on_every_node_and_refuses_no_other_wri
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_follower_forwards_a_deletion_of_more_keys_than_an_ordinary_one_allows() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().shards(1).etcd_port(STORE)).await?;
+    let etcd = create(&cluster, "").await?;
+    // At least one of two nodes is a follower.
+    for node in 1..=2 {
+        put_many(&etcd, "/gone/", 100_001, 1, 0).await?;
+        let response = connect(&cluster, node).await?.call(deletion("/gone/")).await?;
+        ensure!(response.deleted == 100_001, "{response:?}");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_native_client_cannot_make_a_small_deletion_a_large_one() -> Result<()> {
     let cluster = Cluster::start(one_node()).await?;
     let etcd = create(&cluster, "").await?;
