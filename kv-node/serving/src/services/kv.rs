@@ -368,7 +368,7 @@ impl<'a> Serve for StreamCalls<'a> {
         mut request: Box<Call>,
         number: usize,
     ) -> ControlFlow<Served, PendingCall<Write, Self::RequestFuture>> {
-        // Without authentication, only the header tells a node from a client.
+        // Without authentication, nodes are anonymous callers too, so `hops` identifies a forwarded request.
         requests::etcd::clear_large_deletion(&mut request, |header| {
             self.caller == Caller::Node || (header.hops > 0 && !self.server.shared().view.load().access().is_required())
         });
