@@ -20,7 +20,7 @@ use kv_proto::pb::etcd::shard::call::Kind as CallKind;
 use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{Consistency, EtcdRequest, EtcdResponse, ReadOptions, RequestHeader, ResponseHeader};
+use kv_proto::pb::v1::{Consistency, EtcdRequest, EtcdResponse, ReadOptions, ResponseHeader};
 use kv_proto::reserved_keys::ReservedKey;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::{EncodedCommand, EtcdOperation};
@@ -247,12 +247,10 @@ pub(super) fn set_user(request: &mut Request, user: u64, is_limited: impl FnOnce
 }
 
 /// Makes a native client's deletion an ordinary one. A large deletion flushes the memtables of all keyspaces, so only
-/// the etcd frontend may choose it. `is_forwarded` returns whether another node sent the request with this header.
-pub fn clear_large_deletion(request: &mut Request, is_forwarded: impl FnOnce(&RequestHeader) -> bool) {
-    if let Request::Etcd(EtcdRequest { header, call: Some(call) }) = request
-        && call.is_large_deletion
-    {
-        call.is_large_deletion = is_forwarded(header_of(header));
+/// the etcd frontend may choose it.
+pub(crate) fn clear_large_deletion(request: &mut Request) {
+    if let Request::Etcd(EtcdRequest { call: Some(call), .. }) = request {
+        call.is_large_deletion = false;
     }
 }
 

@@ -37,8 +37,13 @@ impl Server {
         if let CallerPermissions::Bound(principal) = &permissions {
             requests::mix_session(request, &principal.mask);
         }
+        // Only the native API attributes a request to a connection.
+        let is_from_etcd_frontend = matches!(request, Request::Etcd(_)) && self.reader.is_none();
         if *caller != Caller::Node && requests::header(request).hops == 0 {
             requests::reserve::mark(request, || permissions.may(Verb::Manage, "").is_ok());
+            if !is_from_etcd_frontend {
+                requests::etcd::clear_large_deletion(request);
+            }
         }
         let leases = LeaseUse::of(request).filter(|_| *caller != Caller::Node);
         let uses_leases = leases.is_some();
@@ -54,7 +59,7 @@ impl Server {
         let is_administrator =
             || matches!(caller, Caller::Operator | Caller::User(_)) && permissions.may(Verb::Operate, "").is_ok();
         // The etcd frontend has already charged its requests.
-        let bytes = if matches!(request, Request::Etcd(_)) && self.reader.is_none() { 0 } else { cost as usize };
+        let bytes = if is_from_etcd_frontend { 0 } else { cost as usize };
         let permit = self.charge_request(request, bytes, is_administrator)?;
         // The margin for sending the response may have used up the whole timeout.
         if timeout.is_zero() {

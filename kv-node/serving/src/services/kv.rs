@@ -363,15 +363,7 @@ impl<'a> Serve for StreamCalls<'a> {
     type Proposed = Write;
     type RequestFuture = RequestFuture<'a>;
 
-    fn begin(
-        &self,
-        mut request: Box<Call>,
-        number: usize,
-    ) -> ControlFlow<Served, PendingCall<Write, Self::RequestFuture>> {
-        // Without authentication, nodes are anonymous callers too, so `hops` identifies a forwarded request.
-        requests::etcd::clear_large_deletion(&mut request, |header| {
-            self.caller == Caller::Node || (header.hops > 0 && !self.server.shared().view.load().access().is_required())
-        });
+    fn begin(&self, request: Box<Call>, number: usize) -> ControlFlow<Served, PendingCall<Write, Self::RequestFuture>> {
         self.server.begin(&self.caller, request, GrpcTimeout::Absent, self.answers.slot(number))
     }
 
