@@ -27,8 +27,10 @@ fn refused<T>() -> Result<T, ServiceError> {
 
 admin! {
     get_catalog(GetCatalogRequest) -> GetCatalogResponse = |fake, _input| {
+        let version = fake.state.lock().unwrap().administration.catalog_version;
         let catalog = admin::Catalog {
             cluster_id: "fake".into(),
+            version,
             nodes: vec![fake.node()],
             keyspaces: vec![fake.keyspace("default")],
             shards: vec![fake.shard()],
@@ -38,7 +40,8 @@ admin! {
         Ok(admin::GetCatalogResponse { catalog: Some(catalog), ..Default::default() })
     };
     list_nodes(ListNodesRequest) -> ListNodesResponse = |fake, _input| {
-        let listing = admin::NodeListing { node: Some(fake.node()), status: Some(fake.status()), ..Default::default() };
+        let status = Some(fake.listed_status());
+        let listing = admin::NodeListing { node: Some(fake.node()), status, ..Default::default() };
         Ok(admin::ListNodesResponse { nodes: vec![listing] })
     };
     get_node_status(GetNodeStatusRequest) -> GetNodeStatusResponse = |fake, _input| {

@@ -13,6 +13,7 @@ const NEW_SHARD: u64 = 9;
 
 pub(super) struct Administration {
     pub(super) feature_level: u32,
+    pub(super) catalog_version: u64,
     pub(super) is_paused: bool,
     /// Whether the call that is being answered is to change nothing.
     is_dry_run: bool,
@@ -22,7 +23,7 @@ pub(super) struct Administration {
 
 impl Default for Administration {
     fn default() -> Self {
-        Self { feature_level: SPLITS, is_paused: false, is_dry_run: false, calls: Vec::new() }
+        Self { feature_level: SPLITS, catalog_version: 0, is_paused: false, is_dry_run: false, calls: Vec::new() }
     }
 }
 
@@ -30,6 +31,17 @@ impl Fake {
     /// Is of a cluster at this feature level.
     pub(crate) fn set_feature_level(&self, level: u32) {
         self.state.lock().unwrap().administration.feature_level = level;
+    }
+
+    /// Sets the version of the catalog. The listed node gains one version with each listing.
+    pub(crate) fn set_catalog_version(&self, version: u64) {
+        self.state.lock().unwrap().administration.catalog_version = version;
+    }
+
+    pub(super) fn listed_status(&self) -> admin::NodeStatus {
+        let listings = self.calls("list_nodes").0 as u64;
+        let catalog_version = listings.min(self.state.lock().unwrap().administration.catalog_version);
+        admin::NodeStatus { catalog_version, ..self.status() }
     }
 
     /// How often this was asked for: as a change, and as a dry run.

@@ -56,3 +56,16 @@ async fn an_import_detects_a_recreated_keyspace_without_its_routes() {
     let ran = run_with(&fake, &["import", "-", "--format", "jsonl"], line.as_bytes()).await;
     assert!(ran.code == 1 && ran.err.contains("deleted and created again"), "{ran:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn upgrade_finish_waits_until_every_node_knows_the_new_level() {
+    let fake = Fake::start().await;
+    fake.set_catalog_version(3);
+    let finished = run(&fake, &["upgrade", "finish"]).await;
+    assert!(finished.code == 0 && finished.err.is_empty(), "{finished:?}");
+    assert!(fake.calls("list_nodes").0 >= 3);
+
+    fake.set_catalog_version(u64::MAX);
+    let finished = run(&fake, &["--timeout", "1s", "upgrade", "finish"]).await;
+    assert!(finished.code == 0 && finished.err.contains("has not reached node 1 yet"), "{finished:?}");
+}

@@ -81,7 +81,7 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    /// Raises the feature level, and waits until it is active.
+    /// Raises the feature level, and waits until it is active on every reachable node.
     async fn finish_upgrade(&self, limit: Duration) -> Result<(), Failure> {
         let request = FinishUpgradeRequest {};
         let asked = self.write("finish the upgrade", self.admin().finish_upgrade(request)).await?;
@@ -97,6 +97,7 @@ impl Context {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         };
+        self.await_catalog(catalog.version).await?;
         // An upgrade leaves fast failover off.
         let is_slow = |keyspace: &Keyspace| keyspace.keyspace_id == SYSTEM_KEYSPACE.0 && !keyspace.fast_failover;
         if asked.next_feature_level >= FAST_FAILOVER && catalog.keyspaces.iter().any(is_slow) {
@@ -108,12 +109,34 @@ impl Context {
         Ok(())
     }
 
+    /// Waits until the reachable nodes have this version of the catalog, because the next command may go to any of them.
+    async fn await_catalog(&self, version: u64) -> Result<(), Failure> {
+        let until = Instant::now() + self.global.timeout;
+        let lags = |node: &&NodeListing| node.status.as_ref().is_some_and(|status| status.catalog_version < version);
+        loop {
+            let behind: Vec<u64> = self.members().await?.iter().filter(lags).map(id).collect();
+            if behind.is_empty() {
+                return Ok(());
+            }
+            if Instant::now() + POLL_INTERVAL > until {
+                let who = human::nodes(&behind);
+                self.output.note(&format!("the new feature level has not reached {who} yet; see kvctl doctor"));
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     async fn levels(&self) -> Result<FeatureLevels, Failure> {
         let (in_force, next) = self.feature_levels().await?;
-        let nodes = self.nodes().await?;
+        Ok(FeatureLevels { in_force, next, nodes: self.members().await?.iter().map(member).collect() })
+    }
+
+    async fn members(&self) -> Result<Vec<NodeListing>, Failure> {
         let state = |listing: &NodeListing| listing.node.as_ref().map_or(NodeState::Removed, |node| node.state());
-        let members = nodes.iter().filter(|listing| !matches!(state(listing), NodeState::Removed | NodeState::Lost));
-        Ok(FeatureLevels { in_force, next, nodes: members.map(member).collect() })
+        let mut nodes = self.nodes().await?;
+        nodes.retain(|listing| !matches!(state(listing), NodeState::Removed | NodeState::Lost));
+        Ok(nodes)
     }
 
     /// Returns the active and the pending feature level.
