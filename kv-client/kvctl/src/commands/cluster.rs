@@ -14,3 +14,4 @@ pub(crate) mod shard_top;
 pub(crate) mod shard_check;
 pub(crate) mod dry_run;
 pub(crate) mod action;
+mod catalog;

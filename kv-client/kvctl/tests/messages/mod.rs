@@ -58,14 +58,16 @@ async fn an_import_detects_a_recreated_keyspace_without_its_routes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn upgrade_finish_waits_until_every_node_knows_the_new_level() {
-    let fake = Fake::start().await;
-    fake.set_catalog_version(3);
-    let finished = run(&fake, &["upgrade", "finish"]).await;
-    assert!(finished.code == 0 && finished.err.is_empty(), "{finished:?}");
-    assert!(fake.calls("list_nodes").0 >= 3);
+async fn a_change_by_the_controller_is_awaited_on_the_reachable_nodes() {
+    for command in [&["upgrade", "finish"][..], &["shard", "split", "4"]] {
+        let fake = Fake::start().await;
+        fake.set_catalog_version(3);
+        let done = run(&fake, command).await;
+        assert!(done.code == 0 && !done.err.contains("not reached"), "{done:?}");
+        assert!(fake.calls("list_nodes").0 >= 3, "{command:?}");
 
-    fake.set_catalog_version(u64::MAX);
-    let finished = run(&fake, &["--timeout", "1s", "upgrade", "finish"]).await;
-    assert!(finished.code == 0 && finished.err.contains("has not reached node 1 yet"), "{finished:?}");
+        fake.set_catalog_version(u64::MAX);
+        let done = run(&fake, &[command, &["--timeout", "2s"]].concat()).await;
+        assert!(done.code == 0 && done.err.contains("has not reached node 1 yet"), "{done:?}");
+    }
 }

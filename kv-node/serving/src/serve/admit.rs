@@ -37,7 +37,7 @@ impl Server {
         if let CallerPermissions::Bound(principal) = &permissions {
             requests::mix_session(request, &principal.mask);
         }
-        // Only the native API attributes a request to a connection.
+        // The handles of the native API have a `reader`, and that of the etcd frontend has none.
         let is_from_etcd_frontend = matches!(request, Request::Etcd(_)) && self.reader.is_none();
         if *caller != Caller::Node && requests::header(request).hops == 0 {
             requests::reserve::mark(request, || permissions.may(Verb::Manage, "").is_ok());

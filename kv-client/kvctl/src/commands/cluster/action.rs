@@ -103,6 +103,7 @@ impl Context {
                 .await;
         }
         let ended = self.wait_for_all(vec![action]).await?;
+        self.await_catalog().await;
         let Some(action) = ended.into_iter().next() else { return Ok(Exit::Ok) };
         let took = human::duration(Duration::from_millis(action.ended_ms.saturating_sub(action.started_ms)));
         self.show_action(&action, format!("{} is done, after {took}", title(&action))).await
@@ -143,15 +144,7 @@ impl Context {
             progress.set(done, progress_message(&actions));
             tokio::time::sleep(POLL_INTERVAL).await;
             match self.actions(false).await {
-                Ok(all) => {
-                    // An action that is no longer listed ended long ago.
-                    for action in &mut actions {
-                        match all.iter().find(|other| other.action_id == action.action_id) {
-                            Some(newer) => action.clone_from(newer),
-                            None => action.state = ActionState::Done.into(),
-                        }
-                    }
-                }
+                Ok(listed) => actions.iter_mut().for_each(|action| refresh(action, &listed)),
                 Err(failure) if failure.exit == Exit::Unavailable => {
                     progress.set(0, "waiting for the cluster to respond")
                 }
@@ -163,6 +156,16 @@ impl Context {
             Some(bad) => Err(action_failure(bad)),
             None => Ok(actions),
         }
+    }
+}
+
+/// Updates an action from a node's list. The catalog drops the oldest ended actions first, so a list without any later
+/// action comes from a node that does not know this one yet.
+fn refresh(action: &mut Action, listed: &[Action]) {
+    if let Some(newer) = listed.iter().find(|other| other.action_id == action.action_id) {
+        action.clone_from(newer);
+    } else if listed.iter().any(|other| other.action_id > action.action_id) {
+        action.state = ActionState::Done.into();
     }
 }
 
@@ -350,6 +353,15 @@ ACTION  KIND          SHARD  NODES  STATE      %  AGE
         let failure = action_failure(&action(8, ActionState::Failed));
         assert_eq!(failure.exit, Exit::No);
         assert_eq!(failure.to_string(), "action 8 (move replica of shard 4) failed: catching up");
+    }
+
+    #[test]
+    fn an_unlisted_action_is_done_only_if_a_later_one_is_listed() {
+        let mut awaited = action(8, ActionState::Running);
+        refresh(&mut awaited, &[action(7, ActionState::Done)]);
+        assert_eq!(awaited.state(), ActionState::Running);
+        refresh(&mut awaited, &[action(9, ActionState::Failed)]);
+        assert_eq!(awaited.state(), ActionState::Done);
     }
 
     #[test]

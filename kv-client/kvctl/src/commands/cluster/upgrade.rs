@@ -11,14 +11,14 @@ use std::time::Duration;
 use clap::Subcommand;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::levels::{FAST_FAILOVER, FIRST, of_catalog};
-use kv_proto::pb::admin::v1::{Catalog, FinishUpgradeRequest, GetCatalogRequest, Keyspace, NodeListing, NodeState};
+use kv_proto::pb::admin::v1::{FinishUpgradeRequest, Keyspace, NodeListing};
 use kv_view::human;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::commands::cluster::node::id;
 use crate::context::Context;
-use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::exit::{Exit, Failure};
 use crate::io::output::{Grid, Text};
 
 /// Interval between polls while nodes record the new level and the cluster activates it.
@@ -81,7 +81,7 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    /// Raises the feature level, and waits until it is active on every reachable node.
+    /// Raises the feature level, and waits until it is active.
     async fn finish_upgrade(&self, limit: Duration) -> Result<(), Failure> {
         let request = FinishUpgradeRequest {};
         let asked = self.write("finish the upgrade", self.admin().finish_upgrade(request)).await?;
@@ -97,7 +97,7 @@ impl Context {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         };
-        self.await_catalog(catalog.version).await?;
+        self.await_catalog().await;
         // An upgrade leaves fast failover off.
         let is_slow = |keyspace: &Keyspace| keyspace.keyspace_id == SYSTEM_KEYSPACE.0 && !keyspace.fast_failover;
         if asked.next_feature_level >= FAST_FAILOVER && catalog.keyspaces.iter().any(is_slow) {
@@ -109,45 +109,15 @@ impl Context {
         Ok(())
     }
 
-    /// Waits until the reachable nodes have this version of the catalog, because the next command may go to any of them.
-    async fn await_catalog(&self, version: u64) -> Result<(), Failure> {
-        let until = Instant::now() + self.global.timeout;
-        let lags = |node: &&NodeListing| node.status.as_ref().is_some_and(|status| status.catalog_version < version);
-        loop {
-            let behind: Vec<u64> = self.members().await?.iter().filter(lags).map(id).collect();
-            if behind.is_empty() {
-                return Ok(());
-            }
-            if Instant::now() + POLL_INTERVAL > until {
-                let who = human::nodes(&behind);
-                self.output.note(&format!("the new feature level has not reached {who} yet; see kvctl doctor"));
-                return Ok(());
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
     async fn levels(&self) -> Result<FeatureLevels, Failure> {
         let (in_force, next) = self.feature_levels().await?;
         Ok(FeatureLevels { in_force, next, nodes: self.members().await?.iter().map(member).collect() })
-    }
-
-    async fn members(&self) -> Result<Vec<NodeListing>, Failure> {
-        let state = |listing: &NodeListing| listing.node.as_ref().map_or(NodeState::Removed, |node| node.state());
-        let mut nodes = self.nodes().await?;
-        nodes.retain(|listing| !matches!(state(listing), NodeState::Removed | NodeState::Lost));
-        Ok(nodes)
     }
 
     /// Returns the active and the pending feature level.
     pub(crate) async fn feature_levels(&self) -> Result<(u32, u32), Failure> {
         let catalog = self.read_catalog().await?;
         Ok(of_catalog(catalog.feature_level, catalog.next_feature_level))
-    }
-
-    async fn read_catalog(&self) -> Result<Catalog, Failure> {
-        let response = self.admin().get_catalog(GetCatalogRequest {}).await;
-        Ok(response.map_err(|error| error.read("read the catalog"))?.catalog.unwrap_or_default())
     }
 }
 
