@@ -45,7 +45,6 @@ impl ValueReader<'_> {
             return Ok(view.version_ended_at(snapshot, key, end)?.map(|version| version.value));
         }
         let store = view.store();
-        let value_of = |row: &[u8]| to_versioned(row).map(|version| version.value);
         let open = || store.db().raw_iterator_cf_opt(store.table(Table::Latest), view.options_at(snapshot));
         let rows = self.current.get_or_insert_with(open);
         // A step is cheaper than a seek, unless it passes deleted or newer values.
@@ -57,7 +56,8 @@ impl ValueReader<'_> {
             rows.seek(&key);
         }
         store.checked(rows.status())?;
-        rows.item().filter(|(found, _)| *found == &key[..]).map(|(_, row)| value_of(row)).transpose()
+        let row = rows.item().filter(|(found, _)| *found == &key[..]);
+        row.map(|(_, row)| to_versioned(row).map(|version| version.value)).transpose()
     }
 }
 
