@@ -15,6 +15,8 @@ use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::network::rules::{Party, Rule};
 use kv_tests::gate::eventually;
+use kv_tests::wait;
+use kv_tier::HANG_TIMEOUT;
 
 /// The node that [`start`] makes the leader.
 const LEADER: usize = 1;
@@ -73,7 +75,7 @@ fn slow_elections() -> Settings {
 /// Kills the leader, and waits until no survivor would send a write into its closed connections.
 async fn kill_leader(cluster: &mut Cluster) -> Result<()> {
     cluster.node_mut(LEADER).kill().await?;
-    eventually("the survivors to suspect the leader", || async {
+    wait::until("the survivors to suspect the leader", HANG_TIMEOUT, || async {
         for node in cluster.nodes().filter(|node| node.is_started()) {
             ensure!(cluster.counter_of_node(node.number(), "kv_peer_suspicions_total").await? > 0);
         }
@@ -114,7 +116,8 @@ async fn only_reads_and_writes_with_a_session_are_resent_after_a_frozen_leader()
     ensure!(without_session.as_ref().is_err_and(|error| error.outcome() == Outcome::Unknown), "{without_session:?}");
     // The former leader now finds the first copies in its sockets.
     cluster.node(LEADER).resume()?;
-    eventually("the former leader to forward", || async { Ok(put(&cluster, LEADER, header()).await??) }).await?;
+    let forward = || async { Ok(put(&cluster, LEADER, header()).await??) };
+    wait::until("the former leader to forward", HANG_TIMEOUT, forward).await?;
     ensure!(increment(3).await? == 3, "an increment was lost or applied twice");
     cluster.finish().await
 }
@@ -125,7 +128,9 @@ async fn a_node_that_alone_cannot_reach_the_leader_still_serves_its_shard() -> R
     let rules = cluster.network().context("the network has no proxies")?.rules();
     let cut = |from, to| (Party::Node(from), Party::Node(to), Rule::blocked());
     rules.begin(vec![cut(LEADER, 2), cut(2, LEADER)]);
-    let served = eventually("node 3 to relay a write", || async { Ok(put(&cluster, 2, header()).await??) }).await?;
+    // Until node 2 notices the cut, it sends writes into it, and their outcome is unknown.
+    let relay = || async { Ok(put(&cluster, 2, header()).await??) };
+    let served = wait::until("node 3 to relay a write", HANG_TIMEOUT, relay).await?;
     ensure!(served == LEADER && redirected(&cluster, 2).await? == LEADER);
     rules.heal();
     cluster.finish_storm().await
