@@ -10,7 +10,7 @@ use kv_tests::gate::eventually;
 use kv_tests::ports::free_port;
 use kv_tests::source_tree::workspace;
 use kv_tests::wait;
-use kv_tier::limit;
+use kv_tier::{HANG_TIMEOUT, limit};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -98,7 +98,8 @@ async fn doctor_reports_a_dead_node_with_a_remedy() -> Result<()> {
     })
     .await?;
     cluster.restart(3).await?;
-    passes(&endpoints, "doctor").await?;
+    // A peer reports node 3 as down until the backoff of its circuit breaker has passed.
+    wait::until("doctor to pass after the restart", HANG_TIMEOUT, || expect(&endpoints, &["doctor"], 0)).await?;
     cluster.finish().await
 }
 
