@@ -104,6 +104,10 @@ pub(crate) async fn run(world: World, name: &'static str) -> turmoil::Result {
     for violation in &judgement.violations {
         world.violated(format!("workload {name}: {violation}"));
     }
+    // Only a workload that failed keeps its history.
+    for operation in judgement.history.iter().flat_map(|history| &history.operations) {
+        tracing::info!(workload = name, ?operation, "history");
+    }
     world.state.lock().workloads.insert(name, judgement);
     Ok(())
 }
