@@ -21,11 +21,12 @@ use kv_client::tls::connector::Connector;
 use kv_client::{Client, Consistency, Keyspace, SnapshotGuard};
 use kv_proto::address;
 use kv_proto::pb::admin::v1::{
-    Action, KeyspaceListing, ListActionsRequest, ListKeyspacesRequest, ListNodesRequest, ListShardsRequest,
-    NodeListing, ShardListing,
+    Action, Catalog, GetCatalogRequest, KeyspaceListing, ListActionsRequest, ListKeyspacesRequest, ListNodesRequest,
+    ListShardsRequest, NodeListing, ShardListing,
 };
 use kv_proto::timestamp::Timestamp;
 use kv_view::human;
+use kv_view::nodes::is_member;
 use kv_view::shards::{Kinds, kinds};
 
 use crate::context::options::{CompressionArg, ConsistencyArg, GlobalOptions};
@@ -286,12 +287,23 @@ impl Context {
         self.client.admin().latest()
     }
 
+    /// Reads one node's copy of the catalog.
+    pub(crate) async fn catalog(&self) -> Result<Catalog, Failure> {
+        let response = self.admin().get_catalog(GetCatalogRequest {}).await;
+        Ok(response.map_err(|error| error.read("read the catalog"))?.catalog.unwrap_or_default())
+    }
+
     /// Lists all nodes with their self-reported status, ordered by ID.
     pub(crate) async fn nodes(&self) -> Result<Vec<NodeListing>, Failure> {
         let response = self.admin().list_nodes(ListNodesRequest {}).await;
         let mut nodes = response.map_err(|error| error.read("list nodes"))?.nodes;
         nodes.sort_by_key(|listing| listing.node.as_ref().map(|node| node.node_id));
         Ok(nodes)
+    }
+
+    /// Lists the nodes that are neither removed nor lost.
+    pub(crate) async fn members(&self) -> Result<Vec<NodeListing>, Failure> {
+        Ok(self.nodes().await?.into_iter().filter(is_member).collect())
     }
 
     /// Lists shards, filtered by `keyspace` unless it is empty and by `shard_id` unless it is 0.

@@ -4,9 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use kv_proto::pb::admin::v1::{EncryptionStatus, NodeListing, NodeState};
+use kv_proto::pb::admin::v1::{EncryptionStatus, NodeListing};
 
 use crate::document::document;
+use crate::nodes::is_member;
 
 document! {
     /// The state of encryption at rest. Read the catalog's version before the nodes.
@@ -46,10 +47,8 @@ pub fn backup_key(id: u32) -> String {
 }
 
 fn members(catalog_version: u64, listings: &[NodeListing]) -> Vec<NodeEncryptionView> {
-    let is_member = |listing: &&NodeListing| {
-        listing.node.as_ref().is_some_and(|node| !matches!(node.state(), NodeState::Removed | NodeState::Lost))
-    };
-    listings.iter().filter(is_member).map(|listing| NodeEncryptionView::of(catalog_version, listing)).collect()
+    let members = listings.iter().filter(|listing| is_member(listing));
+    members.map(|listing| NodeEncryptionView::of(catalog_version, listing)).collect()
 }
 
 fn reported(listing: &NodeListing) -> Option<&EncryptionStatus> {

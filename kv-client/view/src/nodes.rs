@@ -19,6 +19,11 @@ pub fn state_word(state: NodeState) -> &'static str {
     }
 }
 
+/// Returns whether a node still takes part in the cluster: it is neither removed nor lost.
+pub fn is_member(listing: &NodeListing) -> bool {
+    listing.node.as_ref().is_some_and(|node| !matches!(node.state(), NodeState::Removed | NodeState::Lost))
+}
+
 /// Counts the replicas that are leaders and have a quorum.
 pub fn leaders(replicas: &[ReplicaStatus]) -> usize {
     replicas.iter().filter(|replica| replica.role == "leader" && !replica.no_quorum).count()

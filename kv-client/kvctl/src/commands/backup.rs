@@ -25,7 +25,7 @@ use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
 use kv_backup::target::{Startup, Target};
 use kv_client::latest::ServiceError;
-use kv_client::latest::admin::{Catalog, GetCatalogRequest};
+use kv_client::latest::admin::Catalog;
 use kv_view::encryption::backup_key;
 use kv_view::human;
 use kv_view::restore_needs::RestoreNeeds;
@@ -198,8 +198,7 @@ impl Context {
 
     /// Reads the catalog for a hint, so a failure fails no command.
     async fn catalog_or_default(&self) -> Catalog {
-        let response = self.admin().get_catalog(GetCatalogRequest {}).await;
-        response.ok().and_then(|response| response.catalog).unwrap_or_default()
+        self.catalog().await.unwrap_or_default()
     }
 
     /// Names the keys that a restore of future backups of these keyspaces needs, or of all if none are named.

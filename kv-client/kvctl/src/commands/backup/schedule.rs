@@ -10,8 +10,8 @@ use clap::Subcommand;
 use kv_backup::target::Target;
 use kv_proto::levels::RESTORABLE_RANGES;
 use kv_proto::pb::admin::v1::{
-    BackupSchedule, Catalog, CreateBackupScheduleRequest, DeleteBackupScheduleRequest, GetCatalogRequest,
-    ListBackupSchedulesRequest, UpdateKeyspaceRequest,
+    BackupSchedule, Catalog, CreateBackupScheduleRequest, DeleteBackupScheduleRequest, ListBackupSchedulesRequest,
+    UpdateKeyspaceRequest,
 };
 use kv_proto::schedules::ARCHIVE_RETENTION_SECONDS;
 use kv_proto::timestamp;
@@ -147,8 +147,7 @@ impl Context {
             ScheduleCommand::List => {
                 let listed = self.admin().list_backup_schedules(ListBackupSchedulesRequest {}).await;
                 let schedules = listed.map_err(|error| error.read("list schedules"))?.schedules;
-                let read = self.admin().get_catalog(GetCatalogRequest {}).await;
-                let catalog = read.map_err(|error| error.read("list schedules"))?.catalog.unwrap_or_default();
+                let catalog = self.catalog().await?;
                 let views = schedules.iter().map(|one| ScheduleView::of(one, &catalog.keyspaces, &catalog.tenants));
                 let json = json!({ "schedules": views.collect::<Vec<_>>() });
                 self.output.show(json, |style| {

@@ -102,9 +102,8 @@ impl Context {
                 .show_action(&action, format!("action {id} has started; kvctl action wait {id} shows its progress"))
                 .await;
         }
-        let ended = self.wait_for_all(vec![action]).await?;
+        let action = self.wait_for_action(action).await?;
         self.await_catalog().await;
-        let Some(action) = ended.into_iter().next() else { return Ok(Exit::Ok) };
         let took = human::duration(Duration::from_millis(action.ended_ms.saturating_sub(action.started_ms)));
         self.show_action(&action, format!("{} is done, after {took}", title(&action))).await
     }
@@ -133,18 +132,15 @@ impl Context {
         if any { self.kinds().await.unwrap_or_default() } else { Kinds::default() }
     }
 
-    /// Waits until all actions have ended. Fails if any of them failed or was cancelled.
-    pub(crate) async fn wait_for_all(&self, actions: Vec<Action>) -> Result<Vec<Action>, Failure> {
-        let ids: Vec<u64> = actions.iter().map(|action| action.action_id).collect();
-        let progress = Progress::share(&self.output, 100 * actions.len() as u64);
-        self.if_stopped(interrupted(&ids));
-        let mut actions = actions;
-        while actions.iter().any(is_running) {
-            let done: u64 = actions.iter().map(|action| u64::from(share(action))).sum();
-            progress.set(done, progress_message(&actions));
+    /// Waits until an action has ended. Fails if it failed or was cancelled.
+    async fn wait_for_action(&self, mut action: Action) -> Result<Action, Failure> {
+        let progress = Progress::share(&self.output, 100);
+        self.if_stopped(interrupted(action.action_id));
+        while is_running(&action) {
+            progress.set(share(&action).into(), format!("{}: {}", title(&action), action.progress));
             tokio::time::sleep(POLL_INTERVAL).await;
             match self.actions(false).await {
-                Ok(listed) => actions.iter_mut().for_each(|action| refresh(action, &listed)),
+                Ok(listed) => refresh(&mut action, &listed),
                 Err(failure) if failure.exit == Exit::Unavailable => {
                     progress.set(0, "waiting for the cluster to respond")
                 }
@@ -152,10 +148,7 @@ impl Context {
             }
         }
         drop(progress);
-        match actions.iter().find(|action| action.state() != ActionState::Done) {
-            Some(bad) => Err(action_failure(bad)),
-            None => Ok(actions),
-        }
+        if action.state() == ActionState::Done { Ok(action) } else { Err(action_failure(&action)) }
     }
 }
 
@@ -169,16 +162,9 @@ fn refresh(action: &mut Action, listed: &[Action]) {
     }
 }
 
-fn interrupted(ids: &[u64]) -> Failure {
-    let list = human::list(ids);
-    let one = ids.len() == 1;
-    let first = ids.first().copied().unwrap_or_default();
-    Failure::interrupted(format!(
-        "no longer waiting; {} {list} {}",
-        if one { "action" } else { "actions" },
-        if one { "continues" } else { "continue" }
-    ))
-    .advise(format!("kvctl action wait {first} resumes waiting; kvctl action cancel {first} cancels the action"))
+fn interrupted(id: u64) -> Failure {
+    Failure::interrupted(format!("no longer waiting; action {id} continues"))
+        .advise(format!("kvctl action wait {id} resumes waiting; kvctl action cancel {id} cancels the action"))
 }
 
 fn action_failure(action: &Action) -> Failure {
@@ -199,15 +185,6 @@ fn is_running(action: &Action) -> bool {
 
 fn share(action: &Action) -> u32 {
     if is_running(action) { action.percent.min(100) } else { 100 }
-}
-
-fn progress_message(actions: &[Action]) -> String {
-    let running: Vec<&Action> = actions.iter().filter(|action| is_running(action)).collect();
-    match running.split_first() {
-        None => String::new(),
-        Some((only, [])) => format!("{}: {}", title(only), only.progress),
-        Some((first, rest)) => format!("{}: {} (and {} more)", title(first), first.progress, rest.len()),
-    }
 }
 
 fn title(action: &Action) -> String {
@@ -366,7 +343,6 @@ ACTION  KIND          SHARD  NODES  STATE      %  AGE
 
     #[test]
     fn ctrl_c_reports_that_the_action_continues() {
-        assert_eq!(interrupted(&[8]).to_string(), "no longer waiting; action 8 continues");
-        assert_eq!(interrupted(&[8, 9]).to_string(), "no longer waiting; actions 8 and 9 continue");
+        assert_eq!(interrupted(8).to_string(), "no longer waiting; action 8 continues");
     }
 }

@@ -1,33 +1,20 @@
-//! Reads a node's copy of the catalog, and waits for the other copies to catch up.
+//! Waits for the nodes' copies of the catalog to catch up with a change.
 //!
 //! Not here: the wait after a change that a request commits, which the receiving node does itself.
 
 use std::time::Duration;
 
-use kv_proto::pb::admin::v1::{Catalog, GetCatalogRequest, NodeListing, NodeState};
+use kv_proto::pb::admin::v1::NodeListing;
 use kv_view::human;
 use tokio::time::{Instant, sleep};
 
 use crate::commands::cluster::node::id;
 use crate::context::Context;
-use crate::io::exit::{Explain as _, Failure};
+use crate::io::exit::Failure;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Context {
-    pub(super) async fn read_catalog(&self) -> Result<Catalog, Failure> {
-        let response = self.admin().get_catalog(GetCatalogRequest {}).await;
-        Ok(response.map_err(|error| error.read("read the catalog"))?.catalog.unwrap_or_default())
-    }
-
-    /// Lists the nodes that are neither removed nor lost.
-    pub(super) async fn members(&self) -> Result<Vec<NodeListing>, Failure> {
-        let state = |listing: &NodeListing| listing.node.as_ref().map_or(NodeState::Removed, |node| node.state());
-        let mut nodes = self.nodes().await?;
-        nodes.retain(|listing| !matches!(state(listing), NodeState::Removed | NodeState::Lost));
-        Ok(nodes)
-    }
-
     /// Waits until the reachable nodes know a change that the controller has made, because the next command may go to
     /// any of them. The change stands either way, so a timeout or an error only causes a note.
     pub(super) async fn await_catalog(&self) {
@@ -41,7 +28,7 @@ impl Context {
     /// Returns the reachable nodes that have not caught up with the catalog within the timeout.
     async fn lagging_nodes(&self) -> Result<Vec<u64>, Failure> {
         let until = Instant::now() + self.global.timeout;
-        let version = self.read_catalog().await?.version;
+        let version = self.catalog().await?.version;
         let lags = |node: &&NodeListing| node.status.as_ref().is_some_and(|status| status.catalog_version < version);
         loop {
             let nodes: Vec<u64> = self.members().await?.iter().filter(lags).map(id).collect();

@@ -16,8 +16,8 @@ use kv_client::latest::access::AuditLevel;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::ETCD;
 use kv_proto::pb::admin::v1::{
-    CreateKeyspaceRequest, DeleteKeyspaceRequest, GetCatalogRequest, Keyspace, KeyspaceKind, KeyspaceListing,
-    KeyspaceState, LeaderZones, ListSettingsRequest, SplitMode, UpdateKeyspaceRequest,
+    CreateKeyspaceRequest, DeleteKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceListing, KeyspaceState, LeaderZones,
+    ListSettingsRequest, SplitMode, UpdateKeyspaceRequest,
 };
 use kv_view::doctor::redis_keyspaces::{blocks_redis, has_redis_port};
 use kv_view::etcd_store::StoreView;
@@ -296,8 +296,8 @@ impl Context {
     /// The change stands even if the catalog cannot be read.
     async fn note_empty_zones(&self, zones: &[String]) {
         if !zones.is_empty()
-            && let Ok(response) = self.admin().get_catalog(GetCatalogRequest {}).await
-            && let Some(note) = effects::empty_zones(zones, &response.catalog.unwrap_or_default().nodes)
+            && let Ok(catalog) = self.catalog().await
+            && let Some(note) = effects::empty_zones(zones, &catalog.nodes)
         {
             self.output.alert(&format!("warning: {note}"));
         }

@@ -20,7 +20,7 @@ use crate::commands::cluster::dry_run::DryRun;
 use crate::commands::cluster::node_view;
 use crate::context::Context;
 use crate::io::duration;
-use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::exit::{Exit, Failure};
 use crate::io::progress::Progress;
 
 /// Interval between polls of a drain's progress.
@@ -274,8 +274,7 @@ impl Context {
 
     /// Returns the node's record and how many replicas the catalog still places on it.
     async fn node_replica_count(&self, node: u64) -> Result<(Option<Node>, usize), Failure> {
-        let response = self.admin().get_catalog(kv_proto::pb::admin::v1::GetCatalogRequest {}).await;
-        let catalog = response.map_err(|error| error.read("read the catalog"))?.catalog.unwrap_or_default();
+        let catalog = self.catalog().await?;
         let held = catalog.shards.iter().flat_map(|shard| &shard.replicas).filter(|replica| replica.node_id == node);
         let held = held.count();
         Ok((catalog.nodes.into_iter().find(|record| record.node_id == node), held))

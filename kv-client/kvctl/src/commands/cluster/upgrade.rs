@@ -87,7 +87,7 @@ impl Context {
         let asked = self.write("finish the upgrade", self.admin().finish_upgrade(request)).await?;
         let until = Instant::now() + limit;
         let catalog = loop {
-            let catalog = self.read_catalog().await?;
+            let catalog = self.catalog().await?;
             if of_catalog(catalog.feature_level, catalog.next_feature_level).0 >= asked.next_feature_level {
                 break catalog;
             }
@@ -116,7 +116,7 @@ impl Context {
 
     /// Returns the active and the pending feature level.
     pub(crate) async fn feature_levels(&self) -> Result<(u32, u32), Failure> {
-        let catalog = self.read_catalog().await?;
+        let catalog = self.catalog().await?;
         Ok(of_catalog(catalog.feature_level, catalog.next_feature_level))
     }
 }

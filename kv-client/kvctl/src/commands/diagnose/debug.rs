@@ -12,7 +12,7 @@ use clap::Subcommand;
 use futures::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Limited};
 use kv_net::dial::{Settings, dial};
-use kv_proto::pb::admin::v1::{GetCatalogRequest, ListSettingsRequest, Node, NodeListing, NodeState};
+use kv_proto::pb::admin::v1::{ListSettingsRequest, Node, NodeListing, NodeState};
 use kv_view::bundle::{ACTIVITY, EVENTS, NodeReport, SLOW_REQUESTS, Sources, build};
 use kv_view::doctor::NO_ANSWER_IN_TIME;
 use kv_view::human;
@@ -77,7 +77,7 @@ impl Context {
 
     async fn bundle_sources(&self) -> Result<Sources, Failure> {
         let admin = self.admin();
-        let catalog = admin.get_catalog(GetCatalogRequest {}).await.map_err(|error| error.read("read the catalog"))?;
+        let catalog = self.catalog().await?;
         let facts = self.facts(false).await?;
         let is_member = |listing: &&NodeListing| listing.node.as_ref().is_some_and(|n| n.state() != NodeState::Removed);
         let reports = facts.nodes.iter().filter(is_member).map(|listing| self.node_report(listing));
@@ -88,7 +88,7 @@ impl Context {
             stream::iter(reports).buffered(CONCURRENT_NODES).collect::<Vec<_>>()
         );
         Ok(Sources {
-            catalog: catalog.catalog.unwrap_or_default(),
+            catalog,
             facts,
             events: events.map_err(reason),
             activity: activity.map_err(reason),

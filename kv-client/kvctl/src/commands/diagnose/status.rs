@@ -8,7 +8,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use kv_proto::pb::admin::v1::{GetCatalogRequest, NodeListing, NodeState, ShardListing};
+use kv_proto::pb::admin::v1::{NodeListing, NodeState, ShardListing};
 use kv_view::human;
 use kv_view::nodes::leaders;
 use kv_view::shards::{data_bytes, lacks_quorum, leader_of};
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::commands::cluster::node::id;
 use crate::context::Context;
 use crate::io::duration;
-use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::exit::{Exit, Failure};
 use crate::io::output::{Grid, Text, toned};
 use crate::io::progress::Progress;
 use crate::io::style::{Style, Tone};
@@ -162,12 +162,8 @@ impl Context {
     }
 
     async fn status_summary(&self) -> Result<Exit, Failure> {
-        let catalog = async {
-            let response = self.admin().get_catalog(GetCatalogRequest {}).await;
-            Ok(response.map_err(|error| error.read("read the catalog"))?.catalog.unwrap_or_default())
-        };
         let (catalog, nodes, shards, actions) =
-            futures::try_join!(catalog, self.nodes(), self.shards("", 0), self.actions(true))?;
+            futures::try_join!(self.catalog(), self.nodes(), self.shards("", 0), self.actions(true))?;
         let members: Vec<NodeListing> = nodes
             .into_iter()
             .filter(|listing| listing.node.as_ref().is_some_and(|node| node.state() != NodeState::Removed))

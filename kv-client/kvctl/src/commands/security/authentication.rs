@@ -3,7 +3,7 @@
 
 use clap::Subcommand;
 use kv_client::latest::access::{GetCallerRequest, SecurityMode, SetSecurityRequest};
-use kv_proto::pb::admin::v1::{NodeListing, NodeState};
+use kv_proto::pb::admin::v1::NodeListing;
 use kv_view::access::mode_name;
 use kv_view::human;
 use serde_json::{Value, json};
@@ -52,11 +52,7 @@ impl Context {
     async fn security_status(&self) -> Result<Exit, Failure> {
         let found =
             self.admin().get_caller(GetCallerRequest {}).await.map_err(|error| error.read("get the security mode"))?;
-        let is_member = |listing: &NodeListing| {
-            let state = listing.node.as_ref().map_or(NodeState::Removed, |node| node.state());
-            !matches!(state, NodeState::Removed | NodeState::Lost)
-        };
-        let nodes: Vec<NodeListing> = self.nodes().await?.into_iter().filter(is_member).collect();
+        let nodes = self.members().await?;
         let json = json!({
             "security": mode_name(found.mode()),
             "nodes": nodes.iter().map(to_json).collect::<Vec<_>>(),

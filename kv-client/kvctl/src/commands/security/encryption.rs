@@ -7,14 +7,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
-use kv_proto::pb::admin::v1::{GetCatalogRequest, RotateStorageKeysRequest};
+use kv_proto::pb::admin::v1::RotateStorageKeysRequest;
 use kv_view::encryption::EncryptionView;
 use kv_view::human;
 use serde_json::json;
 
 use crate::commands::security::tenant_keys::PassphraseArg;
 use crate::context::Context;
-use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::exit::{Exit, Failure};
 use crate::io::output::Grid;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,9 +68,7 @@ impl Context {
     }
 
     async fn encryption_view(&self) -> Result<EncryptionView, Failure> {
-        let catalog = self.admin().get_catalog(GetCatalogRequest {}).await;
-        let catalog = catalog.map_err(|error| error.read("read the catalog"))?.catalog.unwrap_or_default();
-        Ok(EncryptionView::of(catalog.version, &self.nodes().await?))
+        Ok(EncryptionView::of(self.catalog().await?.version, &self.nodes().await?))
     }
 
     async fn encryption_status(&self, waits: bool) -> Result<Exit, Failure> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{Node, NodeListing, NodeState, NodeStatus, Replica, ReplicaRole, Shard, ShardListing};
+use kv_view::nodes::is_member;
 use kv_view::shards::{leader_of, status_of};
 use tokio::time::Instant;
 
@@ -58,8 +59,8 @@ pub(super) struct Sample {
 
 impl Sample {
     fn members(&self) -> impl Iterator<Item = (&Node, Option<&NodeStatus>)> {
-        let nodes = self.nodes.iter().filter_map(|listing| Some((listing.node.as_ref()?, listing.status.as_ref())));
-        nodes.filter(|(node, _)| !matches!(node.state(), NodeState::Removed | NodeState::Lost))
+        let nodes = self.nodes.iter().filter(|listing| is_member(listing));
+        nodes.filter_map(|listing| Some((listing.node.as_ref()?, listing.status.as_ref())))
     }
 
     fn status(&self, id: u64) -> Option<&NodeStatus> {

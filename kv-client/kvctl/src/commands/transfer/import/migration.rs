@@ -13,7 +13,6 @@ use bytes::Bytes;
 use kv_backup::error::BackupError;
 use kv_backup::etcd_import::{Fingerprint, Import, Source};
 use kv_backup::part::Entry;
-use kv_client::latest::admin::GetCatalogRequest;
 use kv_client::latest::etcd_revisions;
 use kv_dumps::{DumpError, etcd};
 use kv_proto::etcd::{VALUE_BYTES_MAX, is_hidden};
@@ -165,7 +164,7 @@ impl Context {
 
     /// Returns a warning if the entries exceed the space quota of the keyspace's tenant.
     async fn quota_warning(&self, bytes: u64) -> Option<String> {
-        let catalog = self.admin().get_catalog(GetCatalogRequest {}).await.ok()?.catalog?;
+        let catalog = self.catalog().await.ok()?;
         let keyspace = catalog.keyspaces.iter().find(|keyspace| keyspace.name == self.global.keyspace)?;
         let tenant = catalog.tenants.iter().find(|tenant| tenant.tenant_id == keyspace.tenant_id)?;
         (tenant.bytes != 0 && bytes > tenant.bytes).then(|| {
