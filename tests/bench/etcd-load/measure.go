@@ -63,14 +63,18 @@ func summarize(samples []sample, elapsed time.Duration) result {
 	return summary
 }
 
-// A recorder collects the latencies of concurrent requests.
+// A recorder collects the latencies of concurrent requests, and logs the cause of their first failure.
 type recorder struct {
-	mutex   sync.Mutex
-	samples []sample
+	mutex        sync.Mutex
+	samples      []sample
+	firstFailure sync.Once
 }
 
 func (r *recorder) record(start time.Time, err error) {
 	latency := time.Since(start)
+	if err != nil {
+		r.firstFailure.Do(func() { log.Printf("the first failed request took %v: %v", latency, err) })
+	}
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
 	r.samples = append(r.samples, sample{latency, err != nil})
