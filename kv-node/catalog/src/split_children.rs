@@ -1,7 +1,8 @@
 //! Overlays the catalog view with shards that were just split off. A node's replicas apply a split before the catalog
 //! records it, and the node must route requests correctly in between.
 //!
-//! Invariants: once the catalog's range epoch of the parent is at least that of the split, the catalog alone applies.
+//! Invariants: a shard's ID and epoch name the same range on all nodes, because a client's scan continues at the end of
+//! its own route; once the catalog's range epoch of the parent is at least that of the split, the catalog alone applies.
 //!
 //! Not here: performing a split (`cluster::controller::split`, kv-raft).
 
@@ -9,10 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_proto::ids::ShardId;
+use kv_proto::ids::{SYSTEM_SHARD, ShardId};
 use kv_proto::key_range::KeyRange;
-use kv_proto::pb::admin::v1::Shard;
+use kv_proto::pb::admin::v1::{Catalog, Shard};
 
+use super::records::runs;
 use super::shard_info::ShardInfo;
 
 /// A shard that was created by a split.
@@ -48,13 +50,97 @@ impl SplitChild {
         };
         Some([half(self.parent, left), half(self.shard, right)])
     }
+
+    /// Returns whether the catalog has yet to record the split.
+    fn is_pending(&self, catalog: &Catalog) -> bool {
+        let is_unsplit = |shard: &Shard| shard.shard_id == self.parent.0 && shard.range_epoch < self.range_epoch;
+        self.shard.0 >= catalog.next_shard_id || catalog.shards.iter().any(is_unsplit)
+    }
+}
+
+/// Returns whether a running action of the catalog splits off this shard.
+pub(super) fn is_being_split_off(catalog: &Catalog, child: ShardId) -> bool {
+    catalog.actions.iter().any(|action| action.new_shard_id == child.0 && runs(action))
 }
 
 /// Applies the splits to `shards`, and drops from the list those that the catalog has recorded.
-pub(super) fn show(split_children: &mut Vec<SplitChild>, shards: &mut BTreeMap<ShardId, Arc<ShardInfo>>) {
-    split_children.retain(|child| {
-        let Some(halves) = child.halves(shards) else { return false };
+///
+/// A split waits in the list until the catalog has its action, during which the parent's epoch does not change. An older
+/// catalog would yield an epoch that a newer one has given to the undivided range. Only a catalog that was recovered by
+/// force may never get the action, and must not hide the child's keys.
+pub(super) fn show(
+    catalog: &Catalog,
+    split_children: &mut Vec<SplitChild>,
+    shards: &mut BTreeMap<ShardId, Arc<ShardInfo>>,
+) {
+    split_children.retain(|child| child.is_pending(catalog));
+    // A child may have been split again, so apply the splits in order.
+    split_children.sort_by_key(|child| child.range_epoch);
+    let was_recovered = shards.get(&SYSTEM_SHARD).is_some_and(|system| system.descriptor.recovered_epoch != 0);
+    for child in split_children.iter().filter(|child| was_recovered || is_being_split_off(catalog, child.shard)) {
+        let halves = child.halves(shards).into_iter().flatten();
         shards.extend(halves.map(|half| (half.id(), Arc::new(half))));
-        true
-    });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::{Action, ActionState};
+
+    use super::*;
+    use crate::CatalogView;
+    use crate::records::FORMAT;
+
+    fn shard(shard_id: u64, start: &'static str, end: &'static str, epoch: u64) -> Shard {
+        Shard { shard_id, start: start.into(), end: end.into(), epoch, ..Shard::default() }
+    }
+
+    /// A catalog in which running actions split off `children`.
+    fn catalog(shards: &[Shard], children: &[u64]) -> CatalogView {
+        let action = |&new_shard_id| Action { new_shard_id, state: ActionState::Running.into(), ..Action::default() };
+        CatalogView::new(Catalog {
+            format: FORMAT,
+            version: 1,
+            next_shard_id: shards.iter().map(|shard| &shard.shard_id).chain(children).max().unwrap() + 1,
+            shards: shards.to_vec(),
+            actions: children.iter().map(action).collect(),
+            ..Catalog::default()
+        })
+        .unwrap()
+    }
+
+    fn split(view: &CatalogView, parent: u64, at: &'static str, child: u64) -> CatalogView {
+        let child = SplitChild { shard: ShardId(child), parent: ShardId(parent), start: at.into(), range_epoch: 1 };
+        view.with_split_children(vec![child]).unwrap()
+    }
+
+    fn routes(view: &CatalogView) -> Vec<String> {
+        view.shards().map(|shard| format!("{} {:?} at {}", shard.id(), shard.range, shard.epoch())).collect()
+    }
+
+    #[test]
+    fn a_node_that_missed_a_change_does_not_give_its_epoch_to_half_of_the_range() {
+        let view = split(&catalog(&[shard(2, "a", "z", 4)], &[]), 2, "m", 3);
+        assert_eq!(routes(&view), ["2 [a, z) at 4"]);
+
+        let view = catalog(&[shard(2, "a", "z", 5)], &[3]).following(&view);
+        assert_eq!(routes(&view), ["2 [a, m) at 6", "3 [m, z) at 6"]);
+
+        let halves = [shard(2, "a", "m", 6), shard(3, "m", "z", 6)].map(|half| Shard { range_epoch: 1, ..half });
+        assert_eq!(catalog(&halves, &[]).following(&view), catalog(&halves, &[]));
+    }
+
+    #[test]
+    fn all_unrecorded_splits_are_shown_after_another_change_of_the_catalog() {
+        let splitting = || catalog(&[shard(2, "a", "p", 1), shard(3, "p", "z", 1)], &[4, 5]);
+        let view = splitting().following(&split(&split(&splitting(), 2, "f", 4), 3, "t", 5));
+        assert_eq!(routes(&view), ["2 [a, f) at 2", "3 [p, t) at 2", "4 [f, p) at 2", "5 [t, z) at 2"]);
+    }
+
+    #[test]
+    fn a_split_whose_action_a_forced_recovery_lost_is_shown() {
+        let system = Shard { recovered_epoch: 3, ..shard(SYSTEM_SHARD.0, "0", "a", 3) };
+        let view = split(&catalog(&[system, shard(2, "a", "z", 1)], &[]), 2, "m", 3);
+        assert_eq!(routes(&view)[1..], ["2 [a, m) at 2", "3 [m, z) at 2"]);
+    }
 }

@@ -13,7 +13,7 @@ use kv_proto::ids::{KeyspaceId, NodeId, SYSTEM_SHARD, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::Layout;
 use kv_proto::pb::access::v1::SecurityMode;
-use kv_proto::pb::admin::v1::{Action, Catalog, Keyspace, KeyspaceKind, KeyspaceState, Node, NodeState, ReplicaRole};
+use kv_proto::pb::admin::v1::{Catalog, Keyspace, KeyspaceKind, KeyspaceState, Node, NodeState, ReplicaRole};
 use kv_proto::pb::v1::{RouteReplica, ShardRoute};
 use kv_proto::{levels, redis_rows};
 
@@ -21,7 +21,6 @@ use super::access::Access;
 use super::leaders::Leaders;
 use super::links::Links;
 use super::policies::Policies;
-use super::records::runs;
 pub use super::shard_info::ShardInfo;
 use super::split_children::{self, SplitChild};
 
@@ -96,7 +95,7 @@ impl CatalogView {
     fn add_split_children(&mut self, split_children: Vec<SplitChild>) {
         if !split_children.is_empty() {
             self.split_children.extend(split_children);
-            split_children::show(&mut self.split_children, &mut self.shards);
+            split_children::show(&self.catalog, &mut self.split_children, &mut self.shards);
             self.by_start = by_start(&self.shards);
         }
     }
@@ -104,13 +103,11 @@ impl CatalogView {
     /// Returns a copy that includes shards from local splits; `None` if nothing changes.
     #[must_use]
     pub fn with_split_children(&self, mut split_children: Vec<SplitChild>) -> Option<Self> {
-        split_children.retain(|child| !self.shards.contains_key(&child.shard));
+        split_children.retain(|child| !self.shards.contains_key(&child.shard) && !self.split_children.contains(child));
         if split_children.is_empty() {
             return None;
         }
         let mut view = self.clone();
-        // A child may have been split again, so apply the splits in order.
-        split_children.sort_by_key(|child| child.range_epoch);
         view.add_split_children(split_children);
         (view.split_children != self.split_children).then_some(view)
     }
@@ -219,9 +216,8 @@ impl CatalogView {
     /// which both exist before a view lists them.
     #[must_use]
     pub fn is_gone(&self, id: ShardId) -> bool {
-        let is_being_split_off = |action: &Action| action.new_shard_id == id.0 && runs(action);
         let is_known = id != SYSTEM_SHARD && id.0 < self.catalog().next_shard_id && self.shard(id).is_none();
-        is_known && !self.catalog().actions.iter().any(is_being_split_off)
+        is_known && !split_children::is_being_split_off(self.catalog(), id)
     }
 
     /// The shard that holds an encoded key.
