@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use kv_client::{Keyspace, Outcome, ServiceError, TimeToLive};
+use kv_proto::limits::BATCH_ADDS_MAX;
 use kv_proto::pb::v1::{BatchWriteRequest, IncrementRequest};
 use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
@@ -182,8 +183,10 @@ async fn no_file_holds_an_encrypted_counter(site: &Site) -> Result<()> {
     keyspace.increment("secret", DELTA).await?;
     site.run("tenant rotate acme").await?;
     ensure!(keyspace.increment("secret", DELTA).await?.value == 2 * DELTA);
-    let across_shards = keys("secret/").iter().fold(keyspace.batch(), |batch, key| batch.add(key, DELTA, DELTA..));
-    ensure!(across_shards.await?.applied());
+    for keys in keys("secret/").chunks(BATCH_ADDS_MAX) {
+        let across_shards = keys.iter().fold(keyspace.batch(), |batch, key| batch.add(key, DELTA, DELTA..));
+        ensure!(across_shards.await?.applied());
+    }
     site.client.increment("control", CONTROL).await?;
     wait::until("a file to hold the unencrypted counter", HANG_TIMEOUT, || async {
         ensure!(is_on_disk(&site.cluster, CONTROL)?);
