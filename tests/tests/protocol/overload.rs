@@ -184,12 +184,19 @@ async fn unread_responses_are_bounded_block_no_write_and_are_dropped() -> Result
         grown >> 10
     );
     ensure!(0 < of_first && of_first < unread.len() && unread.len() < UNREAD, "{of_first} of {}", unread.len());
-    ensure!(grown < GROWTH_MAX, "memory grew by {grown} bytes");
     let metric = async |name: &str, labels: &[(&str, &str)]| {
         Exposition::parse(&http::get(&cluster.node(1).http_address(), "/metrics").await?.1)?.value(name, labels)
     };
     let account_bytes = metric("kv_memory_account_limit_bytes", &[]).await?;
     ensure!((of_first * (3 << 20)) as f64 <= account_bytes / 2.0, "one connection got {of_first} responses");
+    // About half of the growth is freed pages of the responses that did not fit, which jemalloc returns within 10 s.
+    ensure!((grown as f64) < account_bytes, "memory grew by {grown} bytes");
+    wait::until("only the unread responses to remain", STALL_TIMEOUT / 2, || async {
+        let held = cluster.node(1).resident_bytes()?.saturating_sub(before);
+        ensure!(held < GROWTH_MAX, "memory grew by {held} bytes");
+        Ok(())
+    })
+    .await?;
 
     // The clients stay connected and acknowledge pings, so only the node can drop the responses. It does so while other
     // gets wait. Those that it then serves are cancelled, which frees their memory.
