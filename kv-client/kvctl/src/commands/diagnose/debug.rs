@@ -79,8 +79,8 @@ impl Context {
         let admin = self.admin();
         let catalog = self.catalog().await?;
         let facts = self.facts(false).await?;
-        let is_member = |listing: &&NodeListing| listing.node.as_ref().is_some_and(|n| n.state() != NodeState::Removed);
-        let reports = facts.nodes.iter().filter(is_member).map(|listing| self.node_report(listing));
+        let remains = |listing: &&NodeListing| listing.node.as_ref().is_some_and(|n| n.state() != NodeState::Removed);
+        let reports = facts.nodes.iter().filter(remains).map(|listing| self.node_report(listing));
         let (events, activity, slow_requests, reports) = tokio::join!(
             admin.list_cluster_events(EVENTS),
             admin.get_activity(ACTIVITY),

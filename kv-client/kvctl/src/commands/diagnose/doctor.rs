@@ -209,8 +209,8 @@ fn render(facts: &Facts, findings: &[Finding], variables: &[String], style: Styl
         let _ = writeln!(text, "Before these commands, select this cluster:\n  {export}\n");
     }
     let problems = findings.iter().filter(|finding| finding.severity < Severity::Note).count();
-    let is_member = |listing: &&NodeListing| listing.node.as_ref().is_some_and(|n| n.state() != NodeState::Removed);
-    let members = facts.nodes.iter().filter(is_member).count();
+    let remains = |listing: &&NodeListing| listing.node.as_ref().is_some_and(|n| n.state() != NodeState::Removed);
+    let members = facts.nodes.iter().filter(remains).count();
     let seen = format!("{}, {}", human::count(members, "node"), human::count(facts.shards.len(), "shard"));
     let verdict = match problems {
         0 if findings.iter().any(Finding::is_incomplete_check) => {
