@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv_proto::ids::{SYSTEM_SHARD, ShardId};
 use kv_proto::key_range::KeyRange;
-use kv_proto::pb::admin::v1::{Catalog, Shard};
+use kv_proto::pb::admin::v1::{Action, Catalog, Shard};
 
 use super::records::runs;
 use super::shard_info::ShardInfo;
@@ -24,21 +24,21 @@ pub struct SplitChild {
     pub shard: ShardId,
     /// The shard that was split.
     pub parent: ShardId,
-    /// The encoded split key: the start of the child and the end of the parent.
+    /// The encoded start of the child: the split key, until a merge moves the boundary.
     pub start: Bytes,
     /// The range epoch of both shards after the split.
     pub range_epoch: u64,
 }
 
 impl SplitChild {
-    /// Returns the parent and the child after the split; `None` if the catalog has this or a later range change.
-    fn halves(&self, shards: &BTreeMap<ShardId, Arc<ShardInfo>>) -> Option<[ShardInfo; 2]> {
+    /// Returns the parent and the child after a split at `key`; `None` if the catalog has this or a later range change.
+    fn halves(&self, key: &Bytes, shards: &BTreeMap<ShardId, Arc<ShardInfo>>) -> Option<[ShardInfo; 2]> {
         let parent = shards.get(&self.parent).filter(|parent| parent.descriptor.range_epoch < self.range_epoch)?;
         if shards.contains_key(&self.shard) {
             return None;
         }
-        let left = KeyRange::new(parent.range.start().clone(), self.start.clone())?;
-        let right = KeyRange::new(self.start.clone(), parent.range.end().clone())?;
+        let left = KeyRange::new(parent.range.start().clone(), key.clone())?;
+        let right = KeyRange::new(key.clone(), parent.range.end().clone())?;
         let half = |id: ShardId, range: KeyRange| {
             let start = range.start().clone();
             let end = range.end().clone();
@@ -58,9 +58,9 @@ impl SplitChild {
     }
 }
 
-/// Returns whether a running action of the catalog splits off this shard.
-pub(super) fn is_being_split_off(catalog: &Catalog, child: ShardId) -> bool {
-    catalog.actions.iter().any(|action| action.new_shard_id == child.0 && runs(action))
+/// Returns the running action of the catalog that splits off this shard.
+pub(super) fn action_of(catalog: &Catalog, child: ShardId) -> Option<&Action> {
+    catalog.actions.iter().find(|action| action.new_shard_id == child.0 && runs(action))
 }
 
 /// Applies the splits to `shards`, and drops from the list those that the catalog has recorded.
@@ -77,15 +77,17 @@ pub(super) fn show(
     // A child may have been split again, so apply the splits in order.
     split_children.sort_by_key(|child| child.range_epoch);
     let was_recovered = shards.get(&SYSTEM_SHARD).is_some_and(|system| system.descriptor.recovered_epoch != 0);
-    for child in split_children.iter().filter(|child| was_recovered || is_being_split_off(catalog, child.shard)) {
-        let halves = child.halves(shards).into_iter().flatten();
+    for child in split_children.iter() {
+        let planned = action_of(catalog, child.shard).map(|action| &action.split_key);
+        let Some(key) = planned.or(was_recovered.then_some(&child.start)) else { continue };
+        let halves = child.halves(key, shards).into_iter().flatten();
         shards.extend(halves.map(|half| (half.id(), Arc::new(half))));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use kv_proto::pb::admin::v1::{Action, ActionState};
+    use kv_proto::pb::admin::v1::ActionState;
 
     use super::*;
     use crate::CatalogView;
@@ -95,13 +97,19 @@ mod tests {
         Shard { shard_id, start: start.into(), end: end.into(), epoch, ..Shard::default() }
     }
 
-    /// A catalog in which running actions split off `children`.
-    fn catalog(shards: &[Shard], children: &[u64]) -> CatalogView {
-        let action = |&new_shard_id| Action { new_shard_id, state: ActionState::Running.into(), ..Action::default() };
+    /// A catalog in which running actions split off `children`, each at its key.
+    fn catalog(shards: &[Shard], children: &[(u64, &'static str)]) -> CatalogView {
+        let action = |&(new_shard_id, key): &(u64, &'static str)| Action {
+            new_shard_id,
+            split_key: key.into(),
+            state: ActionState::Running.into(),
+            ..Action::default()
+        };
+        let ids = shards.iter().map(|shard| shard.shard_id).chain(children.iter().map(|(id, _)| *id));
         CatalogView::new(Catalog {
             format: FORMAT,
             version: 1,
-            next_shard_id: shards.iter().map(|shard| &shard.shard_id).chain(children).max().unwrap() + 1,
+            next_shard_id: ids.max().unwrap() + 1,
             shards: shards.to_vec(),
             actions: children.iter().map(action).collect(),
             ..Catalog::default()
@@ -123,7 +131,7 @@ mod tests {
         let view = split(&catalog(&[shard(2, "a", "z", 4)], &[]), 2, "m", 3);
         assert_eq!(routes(&view), ["2 [a, z) at 4"]);
 
-        let view = catalog(&[shard(2, "a", "z", 5)], &[3]).following(&view);
+        let view = catalog(&[shard(2, "a", "z", 5)], &[(3, "m")]).following(&view);
         assert_eq!(routes(&view), ["2 [a, m) at 6", "3 [m, z) at 6"]);
 
         let halves = [shard(2, "a", "m", 6), shard(3, "m", "z", 6)].map(|half| Shard { range_epoch: 1, ..half });
@@ -132,9 +140,15 @@ mod tests {
 
     #[test]
     fn all_unrecorded_splits_are_shown_after_another_change_of_the_catalog() {
-        let splitting = || catalog(&[shard(2, "a", "p", 1), shard(3, "p", "z", 1)], &[4, 5]);
+        let splitting = || catalog(&[shard(2, "a", "p", 1), shard(3, "p", "z", 1)], &[(4, "f"), (5, "t")]);
         let view = splitting().following(&split(&split(&splitting(), 2, "f", 4), 3, "t", 5));
         assert_eq!(routes(&view), ["2 [a, f) at 2", "3 [p, t) at 2", "4 [f, p) at 2", "5 [t, z) at 2"]);
+    }
+
+    #[test]
+    fn a_boundary_that_a_later_merge_moved_does_not_get_the_epoch_of_the_split() {
+        let view = split(&catalog(&[shard(2, "a", "z", 1)], &[(3, "m")]), 2, "p", 3);
+        assert_eq!(routes(&view), ["2 [a, m) at 2", "3 [m, z) at 2"]);
     }
 
     #[test]

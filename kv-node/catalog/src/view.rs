@@ -217,7 +217,13 @@ impl CatalogView {
     #[must_use]
     pub fn is_gone(&self, id: ShardId) -> bool {
         let is_known = id != SYSTEM_SHARD && id.0 < self.catalog().next_shard_id && self.shard(id).is_none();
-        is_known && !split_children::is_being_split_off(self.catalog(), id)
+        is_known && !self.is_being_split_off(id)
+    }
+
+    /// Whether a running action of the catalog splits off this shard.
+    #[must_use]
+    pub fn is_being_split_off(&self, id: ShardId) -> bool {
+        split_children::action_of(self.catalog(), id).is_some()
     }
 
     /// The shard that holds an encoded key.

@@ -57,7 +57,10 @@ pub fn split(
     let records = with_id.applied_to(records, kv_proto::timestamp::Timestamp(0));
     let kind = ActionKind::Split.into();
     let action = Action { kind, split_key, new_shard_id, reason: reason.to_owned(), ..Default::default() };
-    start(&records, shard, action, &caller)
+    let (mut change, action) = start(&records, shard, action, &caller)?;
+    // Nodes derive the halves' epoch from the shard's. This write fails changes that were planned for the idle shard.
+    change.put(Record::Shard(shard.clone()));
+    Ok((change, action))
 }
 
 /// Decodes a shard's encoded split key into a user key; empty if it does not decode.
@@ -99,4 +102,28 @@ fn split_key(records: &Records, shard: &Shard, keyspace: &Keyspace, at: &Bytes) 
         };
         refused(why)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::Cluster;
+    use kv_proto::timestamp::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn a_change_that_was_planned_for_the_idle_shard_does_not_apply_during_its_split() {
+        let shard = Shard { shard_id: 2, keyspace_id: 2, epoch: 1, ..Shard::default() };
+        let cluster = Cluster { feature_level: SPLITS, next_shard_id: 3, ..Cluster::default() };
+        let mut idle = Records::default();
+        idle.insert(Record::Cluster(cluster), Timestamp(1));
+        idle.insert(Record::Keyspace(Keyspace { keyspace_id: 2, ..Keyspace::default() }), Timestamp(1));
+        idle.insert(Record::Shard(shard.clone()), Timestamp(1));
+        let mut planned = Change::default();
+        planned.put(Record::Shard(Shard { epoch: 2, ..shard }));
+
+        let request = SplitShardRequest { shard_id: 2, at: "m".into(), epoch: 0 };
+        let (started, _) = split(&idle, &request, "", 0).unwrap();
+        assert_ne!(planned.conditions(&idle), planned.conditions(&started.applied_to(&idle, Timestamp(2))));
+    }
 }

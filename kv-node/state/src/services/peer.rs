@@ -263,10 +263,15 @@ impl PeerApi {
             }
             Some(Step::TransferLeader(step)) => replica.transfer_leader(ReplicaId(step.replica_id)).await,
             Some(Step::Split(step)) => {
+                let child = ShardId(step.new_shard_id);
                 let made = if step.give_up {
                     replica.fence(step.range_epoch).await.map(|range| *range.end() == step.key)
+                } else if self.await_view(|view| view.is_being_split_off(child) || view.shard(child).is_some()).await {
+                    replica.split(&step.key, child, step.range_epoch).await
                 } else {
-                    replica.split(&step.key, ShardId(step.new_shard_id), step.range_epoch).await
+                    // Without the action, this node would not serve the child's keys.
+                    let why = format!("the leader's catalog does not list the split of shard {shard} yet");
+                    return Err(not_ready(why, STEP_TIMEOUT));
                 };
                 let is_split = made.map_err(|error| membership(shard, error, &not_leader))?;
                 return Ok(ReplicaStepResponse { is_split, ..Default::default() });
@@ -313,23 +318,21 @@ impl PeerApi {
 
     /// Waits until this node's catalog has the shard at the planned epoch. Any other epoch is a conflict.
     async fn at_epoch(&self, shard: ShardId, planned: u64) -> Result<Arc<ShardInfo>, ServiceError> {
-        let known = |view: &CatalogView| view.shard(shard).cloned();
-        let mut version = self.shared.current.watch();
-        let reached = async {
-            while known(&self.shared.view.load()).is_none_or(|info| info.descriptor.epoch < planned) {
-                if version.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
         // A timeout becomes a conflict below.
-        let _ = tokio::time::timeout(STEP_TIMEOUT, reached).await;
-        let info = known(&self.shared.view.load()).ok_or(ServiceError::ShardNotFound { shard })?;
+        self.await_view(|view| view.shard(shard).is_some_and(|info| info.descriptor.epoch >= planned)).await;
+        let info = self.shared.view.load().shard(shard).cloned().ok_or(ServiceError::ShardNotFound { shard })?;
         if info.descriptor.epoch != planned {
             let found = info.descriptor.epoch;
             return Err(ServiceError::Conflict { what: format!("shard {shard}"), planned, found });
         }
         Ok(info)
+    }
+
+    /// Waits a bounded time for this node's catalog to meet a condition, and returns whether it does.
+    async fn await_view(&self, is_met: impl Fn(&CatalogView) -> bool) -> bool {
+        let mut version = self.shared.current.watch();
+        let met = version.wait_for(|_| is_met(&self.shared.view.load()));
+        matches!(tokio::time::timeout(STEP_TIMEOUT, met).await, Ok(Ok(_)))
     }
 
     /// Returns the leader's status once its whole current log, including any membership change, is committed.
