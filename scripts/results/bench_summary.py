@@ -68,7 +68,7 @@ def build(runs: Runs) -> str | None:
 
 
 def headline(runs: Runs) -> str | None:
-    """The README's table, its conditions, and the largest verified size."""
+    """The README's table, its conditions, and the largest sizes."""
     lines, quoted = [], []
     for title, source, system, system_title in HEADLINE:
         row, baseline = source.row(runs), replace(source, system=system).rounds(runs)
@@ -110,4 +110,7 @@ def _largest_size(runs: Runs) -> str:
     data, budget = (size(run.parameters[name]) for name in ["data_mib", "budget_mib"])
     if run.failures:
         return f"The [largest run]({link}), with {data}, **failed** its checks."
-    return f"The [largest verified size]({link}) is {data}, on three nodes with a memory budget of {budget} each."
+    text = f"The [largest run]({link}) backed up, repaired and verified {data} at a memory budget of {budget}."
+    if (store := runs.get("etcd-large")) and not store.failures:
+        text += f" One [etcd store]({RESULTS}#a-large-store) has held {exact(store.parameters['gib'])} GiB."
+    return text

@@ -217,6 +217,12 @@ class Tables(unittest.TestCase):
         self.assertNotIn("verified", headline({**runs, "large": failed}) or "")
         self.assertEqual(with_derived_rows(failed).rounds(WHOLE_RUN, "failed checks"), [1])
 
+    def test_the_headline_names_the_large_etcd_store_unless_its_run_failed(self) -> None:
+        runs = saved()
+        self.assertIn("#a-large-store", headline(runs) or "")
+        failed = replace(runs["etcd-large"], failures=["an object is missing"])
+        self.assertNotIn("#a-large-store", headline({**runs, "etcd-large": failed}) or "")
+
 
 class Goals(unittest.TestCase):
     """Verdicts."""
