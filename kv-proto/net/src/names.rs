@@ -1,7 +1,7 @@
 //! DNS lookups: for outgoing connections, and of names that stand for several nodes, such as a Kubernetes headless
 //! service.
 //!
-//! Invariants: a name server that never answers blocks at most [`LOOKUPS_PER_HOST_MAX`] threads per host name. The
+//! Invariants: a name server that never answers blocks at most `LOOKUPS_PER_HOST_MAX` threads per host name. The
 //! system's resolver cannot be cancelled, and storage needs the same pool of threads.
 
 use std::collections::{BTreeMap, BTreeSet};
