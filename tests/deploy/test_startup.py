@@ -212,5 +212,5 @@ class Startup(unittest.TestCase):
             for page in manual.rglob("*.md")
             for link in re.findall(r"\]\(([^\s):#]+)[#)]", re.sub(r"(?ms)^```.*?^```", "", page.read_text()))
         ]
-        self.assertIn(manual / "docs/../kv-proto/proto/kv/v1/kv.proto", links)
+        self.assertIn((manual / "kv-proto/proto/kv/v1/kv.proto").resolve(), {link.resolve() for link in links})
         self.assertEqual([link for link in links if not link.exists()], [])
