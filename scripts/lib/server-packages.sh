@@ -95,10 +95,10 @@ lay_out() {
     mkdir -p "$2/usr" "$1/share/doc" "$1/share/kv/bin"
     # Not with the manual, which a system may leave out. scripts/cluster finds the programs in `bin`, as in the archive.
     mv "$1/scripts" "$1/share/kv"
+    ln -s -t "$1/share/kv/bin" ../../../bin/{kv-node,kvctl}
     # The manual links to this script.
     mkdir "$1/scripts"
     ln -s -t "$1/scripts" ../../../kv/scripts/etcd-snapshot
-    ln -s -t "$1/share/kv/bin" ../../../bin/{kv-node,kvctl}
     install -D -m 0644 -t "$2/lib/systemd/system" "$1/deploy/systemd/kv-node.service"
     install -D -m 0644 -t "$2/etc/kv" "$1/deploy/systemd/kv.toml"
     install -D -t "$2/DEBIAN" "$ROOT"/deploy/debian/*
