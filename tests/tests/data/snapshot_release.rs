@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::{Keyspace, Snapshot};
+use kv_tests::clients::admin::Admin;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -71,6 +72,10 @@ async fn only_its_holder_releases_a_snapshot_through_splits_merges_and_full_disk
 
     site.run("settings set disk_free_min=1000TiB").await?;
     wait::until("the nodes to become read-only", HANG_TIMEOUT, || async {
+        // A leader that has not yet noticed its own shortage refuses even a release, because its followers are full.
+        for node in site.cluster.nodes() {
+            ensure!(Admin::to(&node.address()).await?.node_status().await?.read_only, "a node is writable");
+        }
         let error = keys.put("b", "").timeout(Duration::from_secs(1)).await.err().context("a put succeeded")?;
         ensure!(error.service().is_some_and(|error| error.reason() == "READ_ONLY"), "{error}");
         Ok(())

@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use kv_client::{Client, Keyspace, Reply};
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::v1::{DeleteRequest, RequestHeader};
+use kv_proto::pb::v1::write_operation::Operation;
+use kv_proto::pb::v1::{BatchWriteRequest, DeleteOperation, DeleteRequest, RequestHeader, WriteOperation};
 use kv_tests::clients::admin::Admin;
 use kv_tests::clients::kvctl::expect;
 use kv_tests::clients::raw::{self, header};
@@ -54,6 +55,20 @@ async fn refusal(node: &NodeProcess) -> Result<String> {
         let refused = raw::refusal(raw::kv(&node.address()).await?.put(put(0, 1)).await)?;
         ensure!(refused.reason() == "READ_ONLY", "{refused:?}");
         Ok(refused.to_string())
+    })
+    .await
+}
+
+/// Waits until a node coordinates a deletion in all shards of a keyspace. It refuses one while it knows that a shard's
+/// followers are full, but has not yet learnt that the leader is full too, and that they therefore use their reserve.
+async fn await_deletions(node: &NodeProcess, keyspace: &str) -> Result<()> {
+    wait::until("a deletion across shards to be accepted", TIMEOUT, || async {
+        let delete = |number: u8| Operation::Delete(DeleteOperation { key: format!("missing/{number}").into() });
+        let operations = (0..32).map(|number| WriteOperation { operation: Some(delete(number)) }).collect();
+        let header = header().map(|header| RequestHeader { keyspace: keyspace.to_owned(), ..header });
+        let batch = BatchWriteRequest { header, operations, conditions: Vec::new() };
+        raw::kv(&node.address()).await?.batch_write(batch).await?;
+        Ok(())
     })
     .await
 }
@@ -260,6 +275,9 @@ async fn far_below_disk_free_min_redis_deletions_work_and_an_import_waits() -> R
     run(&endpoints, "settings set disk_free_min=1000TiB").await?;
     for node in cluster.nodes() {
         refusal(node).await?;
+    }
+    for node in cluster.nodes() {
+        await_deletions(node, "redis0").await?;
     }
 
     let expired = client.expire("expiring", Duration::from_secs(600)).timeout(Duration::from_secs(2)).await;
