@@ -5,6 +5,7 @@
 //! Not here: the stream itself (pipeline).
 
 mod fresh;
+mod options;
 mod tenant_streams;
 
 use std::collections::HashMap;
@@ -15,7 +16,6 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use kv_net::dial::{Pings, Settings, dial};
-use kv_net::tls::connector::Connector;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1 as wire;
 use kv_proto::words;
@@ -27,11 +27,11 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::transport::Channel;
 
+pub use self::options::ConnectionOptions;
 use self::tenant_streams::TenantStreams;
 use super::authorizer::Authorizer;
 use super::calls::{pipeline_call, pipeline_reply};
 use super::circuit::{Admission, Circuit, WAIT_MIN};
-use super::credentials::Credentials;
 use super::error::{CREDENTIALS_WITHOUT_TLS, CallError, CallFailure, ConnectionError};
 use super::pipeline::{Link, Reader, describe};
 use super::timeouts::next_setup_timeout;
@@ -44,40 +44,6 @@ const FAILOVER_TIME: Duration = Duration::from_secs(2);
 
 /// A connection attempt that fails within this time was refused. A later failure may be a timeout, such as a ping's.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(1);
-
-/// Options for connections to nodes.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct ConnectionOptions {
-    /// The timeout for connecting and opening the stream. It doubles after each timeout, up to 8 s.
-    pub connect_timeout: Duration,
-    /// The interval of keepalive pings on a connection that receives nothing.
-    pub keepalive_interval: Duration,
-    /// How long a pinged connection may stay silent before it counts as dead.
-    pub keepalive_timeout: Duration,
-    /// An optional user agent, sent before the library's name.
-    pub user_agent: String,
-    /// The TLS configuration.
-    pub tls: Connector,
-    /// The client's credentials.
-    pub credentials: Credentials,
-    /// Whether to compress large requests and responses, where the node agrees.
-    pub compression: bool,
-}
-
-impl Default for ConnectionOptions {
-    fn default() -> Self {
-        Self {
-            connect_timeout: Duration::from_secs(1),
-            keepalive_interval: Duration::from_millis(500),
-            keepalive_timeout: Duration::from_secs(1),
-            user_agent: String::new(),
-            tls: Connector::default(),
-            credentials: Credentials::default(),
-            compression: false,
-        }
-    }
-}
 
 /// Connections to nodes by address. Cheap to clone.
 #[derive(Clone)]
@@ -545,8 +511,14 @@ async fn new_channel(
     if options.credentials.is_set() && !options.tls.is_set() && !is_here(address) {
         return Err(CREDENTIALS_WITHOUT_TLS.to_owned());
     }
-    let tls = Some(&options.tls);
-    let settings = Settings { within: Some(limit), pings: Some(pings), user_agent, tls, progress: Some(progress) };
+    let settings = Settings {
+        within: Some(limit),
+        pings: Some(pings),
+        user_agent,
+        tls: Some(&options.tls),
+        progress: Some(progress),
+        independent_streams: options.independent_streams,
+    };
     dial(address, settings).await.map_err(|error| error.to_string())
 }
 

@@ -18,6 +18,9 @@ use crate::watchdog::{Watchdog, ping_timeout};
 /// The TCP keepalive time, which lets the kernel detect a dead connection that is idle and sends no pings.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(10);
 
+/// The largest flow-control window that HTTP/2 allows.
+const WINDOW_BYTES_MAX: u32 = u32::MAX >> 1;
+
 /// Options of an outgoing connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Settings<'a> {
@@ -31,6 +34,9 @@ pub struct Settings<'a> {
     pub tls: Option<&'a Connector>,
     /// A counter that grows while bulk data arrives. Needs pings that are also sent while idle.
     pub progress: Option<&'a Arc<AtomicU64>>,
+    /// Whether each stream may hold its 2 MiB of unread data. Otherwise all share 5 MiB, which bounds the connection's
+    /// memory, but lets three unread streams block the others.
+    pub independent_streams: bool,
 }
 
 /// HTTP/2 keepalive settings, to detect dead connections.
@@ -93,6 +99,9 @@ fn endpoint(address: &str, settings: Settings<'_>) -> Result<Endpoint, DialError
         let timeout = if while_idle { ping_timeout(timeout) } else { timeout };
         endpoint =
             endpoint.http2_keep_alive_interval(every).keep_alive_timeout(timeout).keep_alive_while_idle(while_idle);
+    }
+    if settings.independent_streams {
+        endpoint = endpoint.initial_connection_window_size(WINDOW_BYTES_MAX);
     }
     if !settings.user_agent.is_empty() {
         endpoint = endpoint.user_agent(settings.user_agent).map_err(|error| innermost(&error))?;

@@ -206,6 +206,27 @@ async fn all_watches_of_a_stalled_stream_catch_up_in_order() -> Result<()> {
     cluster.finish().await
 }
 
+/// The unread changes exceed the default flow-control window of a connection, which all its streams share.
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_watches_do_not_block_the_other_requests_of_their_client() -> Result<()> {
+    const PUTS: usize = 40;
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let client = cluster.client().await?;
+    let mut watches = Vec::new();
+    for _ in 0..8 {
+        watches.push(client.watch().key("key").await?);
+    }
+    for _ in 0..PUTS {
+        client.put("key", vec![0; 64 << 10]).timeout(limit(EVENT_TIMEOUT)).await?;
+    }
+    // Reading one watch must not depend on reading the others.
+    for watch in watches {
+        let commits = watch.take(PUTS).try_collect::<Vec<_>>();
+        ensure!(timeout(limit(EVENT_TIMEOUT), commits).await??.len() == PUTS);
+    }
+    cluster.finish().await
+}
+
 /// Otherwise the nodes would keep watching keys for events that no client reads.
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_that_a_client_drops_end_on_the_nodes() -> Result<()> {

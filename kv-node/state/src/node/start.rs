@@ -148,6 +148,8 @@ impl Node {
         let mut options = ConnectionOptions::default();
         options.user_agent = NODE_AGENT.to_owned();
         options.tls = keyring.connector().clone();
+        // The memory account does not cover unread data. Instead, the node closes a relayed watch whose client stalls.
+        options.independent_streams = false;
         let pool = NodePool::new(options);
         let address_book = AddressBook::open(&directory.addresses_file());
         let peers = Peers::new(pool.clone(), Arc::clone(current.view()), &config, keyring.connector(), address_book);
