@@ -211,6 +211,7 @@ fn listed(
     }
     Ok(KeyspaceBackup {
         keyspace_id: planned.keyspace_id,
+        original_id: planned.original_id,
         settings: planned.settings.clone(),
         sealed_for: planned.sealed_for.clone(),
         backup_key_id: plan.backup_key_id,
@@ -350,6 +351,7 @@ async fn choose(client: &Client, options: &Options, keys: &WriteKeys) -> Result<
         let size = shards.iter().filter_map(|shard| shard.replicas.iter().map(|replica| replica.data_bytes).max());
         let starts = routes.shards().iter().map(|shard| shard.range().start().clone());
         chosen.push(PlannedKeyspace {
+            original_id: Some(keyspace.store_id()).filter(|id| *id != keyspace.keyspace_id),
             keyspace_id: keyspace.keyspace_id,
             settings: Settings::of(&keyspace),
             sealed_for: encrypting_tenant(&keyspace, &tenants)?,

@@ -51,6 +51,9 @@ pub struct Manifest {
 pub struct KeyspaceBackup {
     /// The keyspace's ID in its cluster. A recreated keyspace of the same name has a different ID.
     pub keyspace_id: u32,
+    /// For an etcd keyspace that has replaced others, the ID of the first of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original_id: Option<u32>,
     /// The keyspace's settings.
     pub settings: Settings,
     /// The tenant whose keys encrypt the files, if any.
@@ -79,6 +82,11 @@ pub struct KeyspaceBackup {
 }
 
 impl KeyspaceBackup {
+    /// Returns the [`Keyspace::store_id`], which a replacement keeps together with the tenant and the grants.
+    pub(crate) fn store_id(&self) -> u32 {
+        self.original_id.unwrap_or(self.keyspace_id)
+    }
+
     /// Returns whether the files are encrypted.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {

@@ -43,6 +43,9 @@ pub(crate) struct Plan {
 pub(crate) struct PlannedKeyspace {
     pub(crate) name: String,
     pub(crate) keyspace_id: u32,
+    /// See [`crate::manifest::KeyspaceBackup::original_id`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) original_id: Option<u32>,
     pub(crate) settings: Settings,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sealed_for: Option<String>,

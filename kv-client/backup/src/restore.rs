@@ -18,8 +18,8 @@ use crate::destinations::{Destination, Destinations, Work, check_clock};
 use crate::encryption::{Decryptor, KeyspaceFiles};
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::etcd;
-use crate::etcd_tenants;
 use crate::fill::may_ingest;
+use crate::former_tenants;
 use crate::forward::ArchivedChanges;
 use crate::inventory;
 use crate::keyspaces::{check_restored, current_id};
@@ -117,6 +117,12 @@ struct Job<'a> {
     work: Work,
     /// Whether the destination is a staging keyspace.
     is_staged: bool,
+}
+
+impl Job<'_> {
+    fn creates_keyspace(&self) -> bool {
+        self.destination == Destination::Absent && !self.is_staged
+    }
 }
 
 /// A restore that has written all keys.
@@ -311,7 +317,8 @@ pub async fn restore_keyspaces<'c>(
     if let Some(any) = existing.any().filter(|_| jobs.iter().any(|job| !job.is_staged)) {
         check_clock(&client.keyspace(any), jobs.iter().map(|job| job.source.at).max().unwrap_or_default()).await?;
     }
-    let former = etcd_tenants::choose(client, target, &start, lacking_tenant(&jobs, options), &mut warnings).await?;
+    let created = jobs.iter().filter(|job| job.creates_keyspace()).map(|job| &job.source).collect();
+    let former = former_tenants::choose(client, target, &start, options.users.as_ref(), created, &mut warnings).await?;
     let mut swaps = Vec::new();
     if !options.is_dry_run {
         tenants.recreate_deleted(client).await?;
@@ -338,11 +345,20 @@ pub async fn restore_keyspaces<'c>(
     }
     let resumed = jobs.iter().filter(|job| matches!(job.work, Work::Resume | Work::Skip));
     let resumed = resumed.map(|job| options.destination(job.source.from).to_owned()).collect();
-    let id = |manifest: &Manifest, name: &str| manifest.keyspaces.get(name).map(|keyspace| keyspace.keyspace_id);
-    let is_recreated = |name: &&String| id(&start, name).is_some_and(|old| Some(old) != id(&manifest, name));
-    let recreated = chosen.keys().filter(is_recreated).cloned().collect();
+    let recreated = manifest.keyspaces.iter().filter(|(name, _)| chosen.contains_key(*name));
+    let recreated = recreated.filter(|(name, now)| is_recreated(name, now, &start, options.users.as_ref()));
+    let recreated = recreated.map(|(name, _)| name.clone()).collect();
     let restorable = selected.iter().map(|(name, one)| (name.clone(), one.restorable)).collect();
     Ok((Report { keyspaces: restored, warnings, recreated, restorable, resumed }, PendingRestore { markers, swaps }))
+}
+
+/// Returns whether a name meant an unrelated keyspace at the time of the backup `start`. Its users also record the
+/// keyspaces that it leaves out.
+fn is_recreated(name: &str, now: &KeyspaceBackup, start: &Manifest, users: Option<&Users>) -> bool {
+    if let Some(users) = users {
+        return users.record_of(now).is_none() && users.keyspaces.iter().any(|old| old.name == name);
+    }
+    start.keyspaces.get(name).is_some_and(|old| old.keyspace_id != now.keyspace_id && old.store_id() != now.store_id())
 }
 
 /// Warns if a restore overwrites the unfinished work of another one, whose other keys then remain.
@@ -358,27 +374,18 @@ fn source_state(from: &str, Selected { backup, at, .. }: &Selected<'_>) -> Sourc
     SourceState { cluster_id: backup.manifest.cluster_id.clone(), keyspace_id, at: at.0 }
 }
 
-/// Returns the new etcd keyspaces that get a tenant neither from encryption nor from restored users, by backed-up ID.
-fn lacking_tenant<'a>(jobs: &[Job<'a>], options: &Options) -> BTreeMap<u32, &'a str> {
-    let new =
-        jobs.iter().filter(|job| job.destination == Destination::Absent && !job.is_staged && options.users.is_none());
-    let lacking = new.filter(|job| job.source.last.settings.is_etcd && job.source.last.sealed_for.is_none());
-    lacking.map(|job| (job.source.last.keyspace_id, job.source.to)).collect()
-}
-
 /// Creates all tenants and keyspaces before any key is written, since the cluster may refuse a name.
 async fn create_missing(
     client: &Client,
     jobs: &[Job<'_>],
     options: &Options,
-    former_tenants: &BTreeMap<u32, String>,
+    former_tenants: &BTreeMap<String, String>,
 ) -> Result<()> {
     if let Some(users) = &options.users {
         users.restore_tenants(client, options.overwrite).await?;
     }
-    for Job { source, .. } in jobs.iter().filter(|job| job.destination == Destination::Absent && !job.is_staged) {
-        let tenant = options.users.as_ref().and_then(|users| users.tenant_of(source.last.keyspace_id));
-        let tenant = tenant.or_else(|| former_tenants.get(&source.last.keyspace_id).map(String::as_str));
+    for Job { source, .. } in jobs.iter().filter(|job| job.creates_keyspace()) {
+        let tenant = former_tenants.get(source.to).map(String::as_str);
         let tenant = source.last.sealed_for.as_deref().or(tenant).unwrap_or_default();
         let mut request = CreateKeyspaceRequest { tenant: tenant.to_owned(), ..source.last.settings.create(source.to) };
         request.is_redis_copy = source.holds_redis_rows();
@@ -515,4 +522,28 @@ fn choose(manifest: &Manifest, options: &Options) -> Result<BTreeMap<String, Str
         ));
     }
     Ok(chosen)
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_client::latest::admin::Keyspace;
+
+    use super::*;
+    use crate::listing::Backup;
+
+    #[test]
+    fn a_replacement_is_the_same_keyspace_and_another_one_with_its_name_is_not() {
+        let start = Backup::partial(10, &[("store", 7)]).manifest;
+        let record = |keyspace_id, name: &str| Keyspace { keyspace_id, name: name.into(), ..Keyspace::default() };
+        let users = Users { keyspaces: vec![record(7, "store"), record(8, "left-out")], ..Users::default() };
+        let check = |name, keyspace_id, original_id| {
+            let now = KeyspaceBackup { keyspace_id, original_id, ..KeyspaceBackup::default() };
+            [None, Some(&users)].map(|users| is_recreated(name, &now, &start, users))
+        };
+        assert_eq!(check("store", 9, Some(7)), [false, false]);
+        assert_eq!(check("store", 7, Some(3)), [false, false], "an earlier build recorded no original ID");
+        assert_eq!(check("store", 9, None), [true, true]);
+        assert_eq!(check("left-out", 9, None), [false, true]);
+        assert_eq!(check("new", 9, None), [false, false]);
+    }
 }

@@ -1,7 +1,8 @@
 //! Backs up and restores roles, tenants, and users with the hashes of their passwords and API keys.
 //!
-//! Grants refer to keyspaces by ID. A restored grant applies to the original keyspace if that still exists, and
-//! otherwise to its restored copy, under whatever name. A user's etcd keyspace follows in the same way.
+//! Grants refer to keyspaces by ID. A restored grant applies to the original keyspace, or to the etcd keyspace that has
+//! replaced it, if that exists, and otherwise to its restored copy, under whatever name. A user's etcd keyspace follows
+//! in the same way.
 //!
 //! Invariants: a grant is never transferred to an unrelated keyspace.
 //!
@@ -15,7 +16,7 @@ use kv_client::latest::access::{
     CreateKeyRequest, DeleteKeyRequest, ExportUsersRequest, Grant, ListRolesRequest, ListTenantsRequest,
     ListUsersRequest, NamedGrant, Role, SaveRoleRequest, SaveUserRequest, Tenant, UpdateKeyRequest, User,
 };
-use kv_client::latest::admin::{Keyspace, ListKeyspacesRequest};
+use kv_client::latest::admin::{Keyspace, KeyspaceState, ListKeyspacesRequest};
 use kv_client::{Admin, Client};
 use kv_proto::levels::USER_ETCD_KEYSPACES;
 use kv_proto::timestamp::now_ms;
@@ -23,7 +24,7 @@ use prost::Message;
 
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::listing::file;
-use crate::manifest::Manifest;
+use crate::manifest::{KeyspaceBackup, Manifest};
 use crate::target::Target;
 
 /// The file's name in a backup.
@@ -108,9 +109,16 @@ impl Users {
         Self::decode(bytes).map_err(|_| damaged("cannot be read"))
     }
 
+    /// Returns the record of a backed-up keyspace, or of the etcd keyspace that it has replaced since.
+    pub(crate) fn record_of(&self, backup: &KeyspaceBackup) -> Option<&Keyspace> {
+        let mut keyspaces = self.keyspaces.iter().filter(|keyspace| !keyspace.is_staging());
+        keyspaces
+            .find(|keyspace| keyspace.keyspace_id == backup.keyspace_id || keyspace.store_id() == backup.store_id())
+    }
+
     /// Returns the name of the tenant that owned a keyspace, unless it was erased.
-    pub(crate) fn tenant_of(&self, keyspace_id: u32) -> Option<&str> {
-        let keyspace = self.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == keyspace_id)?;
+    pub(crate) fn tenant_of(&self, backup: &KeyspaceBackup) -> Option<&str> {
+        let keyspace = self.record_of(backup)?;
         let tenant = self.tenants.iter().find(|tenant| tenant.tenant_id == keyspace.tenant_id && !tenant.is_erased);
         tenant.map(|tenant| tenant.name.as_str())
     }
@@ -267,8 +275,13 @@ fn keyspace_name(keyspaces: &[Keyspace], id: u32) -> String {
 /// cluster.
 fn current_names(then: &[Keyspace], restored: &BTreeMap<String, String>, same: &[Keyspace]) -> BTreeMap<u32, String> {
     let restored = then.iter().filter_map(|old| Some((old.keyspace_id, restored.get(&old.name)?.clone())));
-    let same = same.iter().map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone()));
-    restored.chain(same).collect()
+    let same = same.iter().filter(|keyspace| keyspace.state() != KeyspaceState::Deleting);
+    let successors = then.iter().filter(|old| !old.is_staging()).filter_map(|old| {
+        let successor = same.clone().find(|now| now.store_id() == old.store_id() && now.name == old.name)?;
+        Some((old.keyspace_id, successor.name.clone()))
+    });
+    let unchanged = same.clone().map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone()));
+    restored.chain(unchanged).chain(successors).collect()
 }
 
 /// Converts grants from keyspace IDs to names. Also returns the IDs that have no name.

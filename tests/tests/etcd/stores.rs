@@ -175,6 +175,52 @@ async fn replaced_stores_keep_their_tenants_grants_and_users() -> Result<()> {
     stores.cluster.finish().await
 }
 
+async fn check_anns_grant(cluster: &Cluster) -> Result<()> {
+    let roles = run(cluster, "role list", 0).await?;
+    ensure!(roles.lines().any(|line| line.split_whitespace().take(2).eq(["ann", "store"])), "{roles}");
+    Ok(())
+}
+
+/// Only baselines have the replaced store and the later keyspaces, while the users are those of the earlier backup.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_was_replaced_after_the_backup_is_restored_with_its_tenant_and_grants() -> Result<()> {
+    let stores = Stores::start().await?;
+    let (ann, _) = stores.ann_and_bob().await?;
+    ann.put("/kept", "v").await?;
+    stores.run("backup create DIR/backup --users").await?;
+    stores.run("backup restore DIR/backup --only store --replace --yes").await?;
+    stores.run("keyspace delete store-b --yes").await?;
+    stores.run("keyspace create store-b --etcd --tenant bob").await?;
+    let target = stores.directory.path().join("backup").display().to_string();
+    let secret = stores.cluster.secured().context("the cluster is not secure")?.file.display().to_string();
+    let archive = ["--cluster-secret", &secret, "backup", "archive", &target, "--interval", "200ms"];
+    let archiver = kvctl::start(&stores.cluster.endpoints(), &archive)?;
+    wait::until("the baselines of both stores", HANG_TIMEOUT, || async {
+        let baselines = fs::read_dir(format!("{target}/baselines/backups"))?.flatten();
+        ensure!(baselines.filter(|baseline| baseline.path().join("manifest.json").exists()).count() >= 2);
+        Ok(())
+    })
+    .await?;
+    kvctl::stop(archiver).await?;
+
+    let other = Cluster::start(one_node().secure()).await?;
+    let restore = ["backup", "restore", &target, "--at", "latest", "--users"];
+    let output = kvctl::expect(&other.endpoints(), &restore, 0).await?;
+    check_anns_grant(&other).await?;
+    prints(&other, "keyspace describe store", 0, "1.0 GiB").await?;
+    let dropped = "Role bob has no permissions on store-b, which was deleted and created again";
+    ensure!(output.stdout.contains(dropped) && !output.stdout.contains("Role ann"), "{}", output.stdout);
+    let warnings = &output.stderr;
+    ensure!(warnings.contains("keyspace store-b gets no tenant") && !warnings.contains("store gets"), "{warnings}");
+    other.finish().await?;
+
+    // In the original cluster, the grant follows the store that has replaced the backup's.
+    stores.run("backup restore DIR/backup --only default --users --overwrite").await?;
+    check_anns_grant(&stores.cluster).await?;
+    holds(&ann, "/kept", "v").await?;
+    stores.cluster.finish().await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replacement_needs_manage_and_access_to_all_keyspaces() -> Result<()> {
     let stores = Stores::start().await?;

@@ -66,8 +66,8 @@ impl Context {
             }
             ArchiveEvent::Gone(name) => {
                 baselines.cancel(name);
-                self.output
-                    .note(&format!("keyspace {} was deleted and is no longer archived", values::show(name.as_bytes())));
+                let name = values::show(name.as_bytes());
+                self.output.note(&format!("keyspace {name} was deleted or replaced, so its archive ends"));
             }
             ArchiveEvent::Trouble(error) => self.output.warn(&format!("archiving is incomplete: {error}")),
         };

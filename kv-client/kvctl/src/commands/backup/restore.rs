@@ -241,7 +241,8 @@ impl Context {
             let as_of = users_as_of.as_ref().map_or_else(String::new, |time| {
                 format!("\n\nUsers and roles are as of the backup, {time}: repeat any later changes to them")
             });
-            format!("backup {id} {would}\n\n{}{}{as_of}", restored_table(&report).render(style), statement(&returned))
+            let table = restored_table(&report).render(style);
+            format!("backup {id} {would}\n\n{table}{}{as_of}", statement(&returned, &report))
         })?;
         if !resumed.is_empty() {
             let verb = if args.dry_run { "would continue" } else { "continued" };

@@ -28,7 +28,7 @@ pub(crate) fn restored_json(report: &Report, restored: &Restored) -> Value {
 }
 
 /// Describes which users and roles were restored. Returns an empty string if none were requested.
-pub(crate) fn statement(RestoredUsers { users, roles, kept, without }: &RestoredUsers) -> String {
+pub(crate) fn statement(RestoredUsers { users, roles, kept, without }: &RestoredUsers, report: &Report) -> String {
     let mut text = String::new();
     if users.len() + roles.len() > 0 {
         let users = human::count(users.len(), "user");
@@ -39,7 +39,9 @@ pub(crate) fn statement(RestoredUsers { users, roles, kept, without }: &Restored
         text.push_str(&format!("\n\nThese already existed and are unchanged: {}", kept.join(", ")));
     }
     for (role, keyspace) in without {
-        text.push_str(&format!("\n\nRole {role} has no permissions on {keyspace}, which was not restored"));
+        let is_recreated = report.recreated.contains(keyspace);
+        let why = if is_recreated { "was deleted and created again after the backup" } else { "was not restored" };
+        text.push_str(&format!("\n\nRole {role} has no permissions on {keyspace}, which {why}"));
     }
     text
 }
