@@ -27,7 +27,7 @@ use crate::connection::{
 };
 use crate::core::{Core, header};
 use crate::error::Error;
-use crate::maintenance::is_maintenance;
+use crate::maintenance::{is_maintenance, report_disk_wait};
 use crate::membership::reject_foreign_node;
 use crate::retry::{Attempt, Decision, RetryStep, decide};
 use crate::root_cause::FailureHistory;
@@ -222,6 +222,10 @@ impl Scope {
                 Decision::Retry { step, least, window } => {
                     tracing::debug!(attempt = state.number, ?step, %error, "retrying the request");
                     self.learn(&operation, &error, asked.as_ref());
+                    if matches!(error.service(), Some(ServiceError::ReadOnly { .. })) {
+                        // The tool learns of the refusal only when the retries end, which may be after minutes.
+                        report_disk_wait(&Error::from_call(error.clone(), state.outcome, state.number));
+                    }
                     let goes_elsewhere = step == RetryStep::Elsewhere || step == RetryStep::Refresh;
                     state.avoid = asked.filter(|_| goes_elsewhere).map(|asked| asked.address);
                     state.turn = state.turn.wrapping_add(1);

@@ -54,16 +54,21 @@ pub(crate) fn waits_for_disk_space() -> bool {
     DISK_WAIT.try_with(|_| ()).is_ok()
 }
 
-/// Pauses and returns true if a full disk has refused a write, and the current task waits for space.
-pub async fn pause_for_disk_space(error: &Error) -> bool {
-    let Some(ServiceError::ReadOnly { retry_after, .. }) = error.service() else { return false };
+/// Reports a full disk's refusal if a report is due. Returns whether the current task waits for space.
+pub(crate) fn report_disk_wait(refusal: &Error) -> bool {
     let report = |wait: &DiskWait| {
         if wait.reported.get().is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
             wait.reported.set(Some(Instant::now()));
-            (wait.report)(error);
+            (wait.report)(refusal);
         }
     };
-    let waits = error.outcome() == Outcome::NotApplied && DISK_WAIT.try_with(report).is_ok();
+    DISK_WAIT.try_with(report).is_ok()
+}
+
+/// Pauses and returns true if a full disk has refused a write, and the current task waits for space.
+pub async fn pause_for_disk_space(error: &Error) -> bool {
+    let Some(ServiceError::ReadOnly { retry_after, .. }) = error.service() else { return false };
+    let waits = error.outcome() == Outcome::NotApplied && report_disk_wait(error);
     if waits {
         sleep(DISK_BACKOFF_MIN.max(*retry_after)).await;
     }

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use kv_client::latest::waiting_for_disk_space;
 use kv_client::{Client, Keyspace, Reply};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::write_operation::Operation;
@@ -313,5 +314,26 @@ async fn far_below_disk_free_min_redis_deletions_work_and_an_import_waits() -> R
     run(&endpoints, "settings reset disk_free_min").await?;
     ensure!(tokio::time::timeout(TIMEOUT, import.wait()).await??.success(), "{}", std::fs::read_to_string(&messages)?);
     ensure!(client.get("imported").await?.is_some(), "the key was not imported");
+    cluster.finish().await
+}
+
+/// The requests of a restore have long timeouts, during which the client retries them.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wait_for_space_is_reported_before_the_request_times_out() -> Result<()> {
+    let settings = Settings::default().nodes(1).line("disk_check_interval = \"100ms\"");
+    let cluster = Cluster::start(settings.expect("the disk is full").expect("this node refuses to lead")).await?;
+    let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
+    run(&endpoints, "settings set disk_free_min=1000TiB").await?;
+    refusal(cluster.node(1)).await?;
+
+    let (reports, mut reported) = tokio::sync::mpsc::channel(1);
+    let report = move |error: &kv_client::Error| drop(reports.try_send(error.to_string()));
+    let write = waiting_for_disk_space(report, async { anyhow::Ok(client.put("key", "x").timeout(TIMEOUT).await?) });
+    let free_space = async {
+        let text = reported.recv().await.context("the wait was not reported")?;
+        ensure!(text.contains("read-only"), "{text}");
+        run(&endpoints, "settings reset disk_free_min").await
+    };
+    tokio::try_join!(write, free_space)?;
     cluster.finish().await
 }
