@@ -57,7 +57,7 @@ pub(super) fn explain(cluster: &ClusterState<'_>, nodes: &[u64], mut found: Find
         return found;
     }
     if keyspaces.len() > NAMED_MAX {
-        causes.push(format!("{} more keep old versions", keyspaces.len() - NAMED_MAX));
+        causes.push(format!("further keyspaces ({}) keep old versions", keyspaces.len() - NAMED_MAX));
     }
     found.what = format!("{}. Deleted values keep their space while {}", found.what, human::list(&causes));
     let lifetime = human::duration(Duration::from_millis(SNAPSHOT_MS_MAX));

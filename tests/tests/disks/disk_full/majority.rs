@@ -65,6 +65,8 @@ async fn with_one_node_dead_and_one_full_requests_and_status_name_the_full_disk(
     wait::until("node 2 to refuse entries", TIMEOUT, || async {
         let status = Admin::to(&full).await?.node_status().await?;
         ensure!(status.disk_level() == DiskLevel::Critical && !status.replicas.iter().any(super::leads), "{status:?}");
+        let health = run(&first, "health", 0).await?;
+        ensure!(health.contains("but the disk of node 2 is full"), "{health}");
         Ok(())
     })
     .await?;

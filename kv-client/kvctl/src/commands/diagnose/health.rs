@@ -83,6 +83,18 @@ impl UnavailableShards {
     }
 }
 
+/// Describes the replicas that are down and the full disks of a cluster that still serves all requests.
+fn defects(degraded_shards: usize, full_nodes: &[u64]) -> Option<String> {
+    let down =
+        (degraded_shards > 0).then(|| format!("a replica is down in {}", human::count(degraded_shards, "shard")));
+    let full = match full_nodes {
+        [] => None,
+        [node] => Some(format!("the disk of node {node} is full")),
+        nodes => Some(format!("the disks of nodes {} are full", human::list(nodes))),
+    };
+    down.into_iter().chain(full).reduce(|down, full| format!("{down}, and {full}"))
+}
+
 impl Context {
     /// Probes all endpoints concurrently, each on its own connection. If all are slow, they get the rest of `--timeout`.
     pub(crate) async fn probes(&self) -> Vec<Probe> {
@@ -160,6 +172,8 @@ impl Context {
         let degraded = shards.iter().flatten().filter(has_down_replica).count();
         let nodes = if healthy { self.nodes().await.unwrap_or_default() } else { Vec::new() };
         let read_only = read_only_shards(shards.as_deref().unwrap_or_default(), &nodes);
+        let statuses = nodes.iter().filter_map(|listing| listing.status.as_ref());
+        let full: Vec<u64> = statuses.filter(|status| status.read_only).map(|status| status.node_id).collect();
         let json = json!({
             "healthy": healthy,
             "endpoints": probes.iter().map(probe_json).collect::<Vec<_>>(),
@@ -168,6 +182,7 @@ impl Context {
             "no_quorum_shards": unavailable.no_quorum,
             "read_only_shards": read_only,
             "catalog_lacks_voters": unavailable.catalog_lacks_voters,
+            "full_nodes": full,
             "error": unknown,
         });
         self.output.show(json, |style| {
@@ -175,9 +190,8 @@ impl Context {
             // The exit code stays 0, because scripts wait for it before they add a node or change a setting.
             if healthy && !read_only.is_empty() {
                 verdict = read_only_verdict(read_only.len(), count, &full_disks(shards.iter().flatten()), style);
-            } else if healthy && degraded > 0 {
-                verdict +=
-                    &style.paint(&format!(", but a replica is down in {degraded}: run kvctl doctor"), Tone::Warn);
+            } else if let Some(defects) = defects(degraded, &full).filter(|_| healthy) {
+                verdict += &style.paint(&format!(", but {defects}: run kvctl doctor"), Tone::Warn);
             }
             format!("{}\n\n{verdict}", table(&probes).render(style))
         })?;
