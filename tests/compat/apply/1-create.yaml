@@ -17,6 +17,7 @@ keyspaces:
     shards: 1
     max_age: 30d
     split: "off"
+    fast_failover: false
     leader_zones: [north]
   control: {etcd: true}
 roles:
