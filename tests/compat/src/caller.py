@@ -19,12 +19,16 @@ SCHEMA = "schema.binpb"
 class Caller:
     """Calls the first node."""
 
-    def __init__(self, cluster: Cluster, release: Path) -> None:
-        """Loads the schema. The channel connects on the first call."""
+    def __init__(self, cluster: Cluster, release: Path, credentials: grpc.ChannelCredentials | None = None) -> None:
+        """Loads the schema. The channel connects on the first call. A secure cluster needs `credentials`."""
         self.pool = descriptor_pool.DescriptorPool()
         for file in read_schema(release / SCHEMA).file:
             self.pool.Add(file)
-        self.channel = grpc.insecure_channel(cluster.endpoints()[0], [("grpc.enable_http_proxy", 0)])
+        address, options = cluster.endpoints()[0], [("grpc.enable_http_proxy", 0)]
+        if credentials:
+            self.channel = grpc.secure_channel(address, credentials, options)
+        else:
+            self.channel = grpc.insecure_channel(address, options)
 
     def call(self, method: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Calls a method such as `kv.v1.KvService/Get`, with request and response as JSON.
