@@ -114,7 +114,7 @@ mod tests {
         }
         status(&mut facts, 1).read_only = true;
         let (what, commands) = text(&facts, "disk-full");
-        assert!(what.contains("while keyspace k7 has a retention of 30s") && what.contains("3 more"), "{what}");
+        assert!(what.contains("while keyspace k7 has a retention of 30s") && what.contains("(3) keep"), "{what}");
         assert_eq!(commands[2..5], [7, 6, 5].map(|id| format!("kvctl keyspace update k{id} --retention 0s")));
         let helps = crate::doctor::diagnose(&facts).into_iter().flat_map(|found| found.help);
         assert_eq!(helps.filter(|help| help.when.contains("ends its point-in-time recovery")).count(), 3);
