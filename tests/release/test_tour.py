@@ -112,6 +112,9 @@ class Tour(NewUser):
         # With a lasting directory, later runs compile only the crates that have changed.
         self.shell(install.replace(TEMPORARY_TARGET, shlex.quote(str(ROOT / "target/cargo-install"))))
         self.assertCountEqual([file.name for file in programs.iterdir()], ["kv-node", "kvctl"])
+        commit = self.shell('git ls-remote "$REPOSITORY" HEAD')[:10]
+        for program in ("kv-node", "kvctl"):
+            self.assertIn(f"+{commit}", self.shell(f"{program} --version"), "cargo has installed an earlier build")
         self.env["REPOSITORY"] = ROOT.as_uri()
         self.follow(rest)
         self.take_tour(programs)
