@@ -21,6 +21,9 @@ pub const THIRD: &str = "07e7b54f";
 /// The fourth release, which supports feature level 21. It is the last one with version 0.1.0.
 pub const FOURTH: &str = "e55afe38";
 
+/// The fifth release, 0.1.1, which supports feature level 25.
+pub const FIFTH: &str = "7a65a026";
+
 /// The fault that a load records if it runs on nodes of [`FIRST`], so that causality across shards is not checked.
 pub const NO_CAUSAL_TIMESTAMPS: &str =
     "clocks: nodes of the first release do not propagate the timestamp that a client has seen";

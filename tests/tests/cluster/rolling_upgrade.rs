@@ -82,6 +82,12 @@ async fn release_e55afe38_is_upgraded_under_load_without_a_failed_request() -> R
     upgrade_under_load(released::FOURTH, 21).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: builds release 7a65a026"]
+async fn release_7a65a026_is_upgraded_under_load_without_a_failed_request() -> Result<()> {
+    upgrade_under_load(released::FIFTH, 25).await
+}
+
 /// `level` is the feature level of the release.
 async fn upgrade_under_load(release: &str, level: u32) -> Result<()> {
     let Some(old) = released::binaries(release)? else { return Ok(()) };

@@ -52,6 +52,7 @@ const THIRD: Release =
     Release { commit: released::THIRD, level: 15, refusal: Some("this build supports levels up to 15") };
 const FOURTH: Release =
     Release { commit: released::FOURTH, level: 21, refusal: Some("this build supports levels up to 21") };
+const FIFTH: Release = Release { commit: released::FIFTH, level: 25, refusal: None };
 
 /// Settings with which a follower needs a snapshot after a short outage.
 fn with_short_logs() -> Settings {
@@ -236,6 +237,12 @@ async fn nodes_of_release_07e7b54f_are_replaced_one_by_one_under_load() -> Resul
 #[ignore = "long tier: builds release e55afe38"]
 async fn nodes_of_release_e55afe38_are_replaced_one_by_one_under_load() -> Result<()> {
     upgrade_from(&FOURTH).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: builds release 7a65a026"]
+async fn nodes_of_release_7a65a026_are_replaced_one_by_one_under_load() -> Result<()> {
+    upgrade_from(&FIFTH).await
 }
 
 /// The next build supports one more level, which no feature uses. Only that level may prevent a rollback.

@@ -1,6 +1,6 @@
 //! The mixes of builds on which the scenarios run.
 
-/// Declares each scenario as a test of both mixes of builds.
+/// Declares each scenario as a test of each mix of builds.
 macro_rules! scenarios {
     ($($name:ident),* $(,)?) => {
         mod with_10bc577_and_07e7b54f {
@@ -20,6 +20,16 @@ macro_rules! scenarios {
             #[ignore = "long tier: builds release e55afe38"]
             async fn $name() -> anyhow::Result<()> {
                 mixed_builds::$name(&[FOURTH]).await
+            })*
+        }
+
+        mod with_7a65a026 {
+            use crate::cluster::upgrade::{FIFTH, mixed_builds};
+
+            $(#[tokio::test(flavor = "multi_thread")]
+            #[ignore = "long tier: builds release 7a65a026"]
+            async fn $name() -> anyhow::Result<()> {
+                mixed_builds::$name(&[FIFTH]).await
             })*
         }
     };
