@@ -57,6 +57,7 @@ pub fn replica_status(state: &ReplicaState, node: u64, epoch: Epoch) -> ReplicaS
         followers: state.followers.iter().map(lag).collect(),
         voter_replica_ids: state.voters.iter().map(|(replica, _)| replica.0).collect(),
         learner_replica_ids: state.learners.iter().map(|(replica, _)| replica.0).collect(),
+        joint: state.joint,
         epoch: epoch.0,
         quarantined: state.quarantined,
         checked_index: state.checked,
