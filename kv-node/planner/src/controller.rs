@@ -29,6 +29,7 @@ mod cluster_state;
 mod levels;
 pub mod step;
 pub mod restarts;
+pub mod committed;
 pub mod observed;
 pub mod downtime;
 pub mod transfers;

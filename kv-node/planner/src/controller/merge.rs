@@ -3,35 +3,35 @@
 //! Keys move from the source (right) shard to the target (left) shard in chunks. The source is frozen while a chunk
 //! moves. The catalog is updated after each chunk, so both shards serve requests in between.
 //!
-//! Invariants: a frozen shard resumes as soon as its remaining range is certain, even if the controller has changed.
+//! Invariants: the boundary in the catalog, and with it the removal of the source, follows only from entries that the
+//! groups have committed; a frozen shard resumes as soon as its remaining range is certain, even if the controller has
+//! changed.
 //!
 //! Not here: choosing shards to merge (`resize`), moving the data (kv-raft).
 
-use bytes::Bytes;
 use kv_node_catalog::change::Change;
 use kv_node_catalog::records::{Record, RecordKey, Records};
 use kv_node_catalog::view::layout;
 use kv_proto::keys::Layout;
 use kv_proto::pb::admin::v1::{Action, ActionState, Shard};
 
+use super::committed::CommittedRange;
 use super::observed::Observed;
 use super::split::report;
-use super::step::{GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
+use super::step::{Merge, MergeKind, MergeParticipant, Step};
 use crate::edits::merges::reshaped;
 use crate::edits::nodes::ended;
 
 /// No further chunk is started after this time. Keys that have moved stay in the target.
 const TIMEOUT_MS: u64 = 600_000;
 
-/// The boundary between the two shards after a step, as their Raft groups report it.
+/// The boundary between the two shards after a step, as their Raft groups have committed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MergeBoundary {
-    /// The encoded end key of the target shard.
-    pub end: Bytes,
-    /// The target's range epoch.
-    pub target_epoch: u64,
-    /// The source's range epoch.
-    pub source_epoch: u64,
+    /// The target's range, at an epoch at which it can absorb no chunk that is in flight.
+    pub target: CommittedRange,
+    /// The source's range.
+    pub source: CommittedRange,
     /// Why the merge cannot continue, if it cannot.
     pub refusal: Option<String>,
 }
@@ -47,47 +47,39 @@ pub fn next(records: &Records, observed: &Observed, action: &Action, target: &Sh
         return report(action, "waiting: one of the shards has no reachable leader");
     };
     let is_late = observed.now_ms.saturating_sub(action.started_ms) > TIMEOUT_MS;
+    if target_group.range_epoch < target.range_epoch || source_group.range_epoch < source.range_epoch {
+        // That leader could take no step, and the source would stay frozen meanwhile.
+        let why = "the leader of one of the shards has not applied its last split or merge";
+        return if is_late {
+            Some(refused(action, why, observed.now_ms))
+        } else {
+            report(action, &format!("waiting: {why}"))
+        };
+    }
     // A merged shard has the later of both times, which would expire the other shard's keys early.
     let refusal = if target_group.is_ahead || source_group.is_ahead {
         Some("the timestamps of one of the shards are ahead of the clocks (see `kvctl doctor`)")
     } else {
         is_late.then_some("the merge timed out")
     };
-    let is_over = source_group.frozen && target_group.range_end == source.end;
     let has_changed = target_group.range_epoch > target.range_epoch || source_group.range_epoch > source.range_epoch;
-    if is_over || !source_group.frozen && has_changed {
-        let end = target_group.range_end.clone();
-        let target_epoch = target_group.range_epoch;
-        let boundary = MergeBoundary {
-            end,
-            target_epoch,
-            source_epoch: source_group.range_epoch,
-            refusal: refusal.map(str::to_owned),
-        };
-        return Some(follow(action, [target, source], &boundary, observed.now_ms));
-    }
-    if !source_group.frozen && refusal.is_some() {
-        // Raise the source's range epoch, or a log entry in flight could still freeze it.
-        let key = Bytes::new();
-        let range_epoch = source_group.range_epoch;
-        let leader_node = source_group.leader_node;
-        let shard = source.shard_id;
-        let epoch = source.epoch;
-        let kind = GroupStepKind::GiveUpSplit { key, range_epoch };
-        return Some(Step::Group(GroupStep { shard, epoch, leader_node, kind }));
-    }
-    let side = |shard: &Shard, leader_node: u64, range_epoch: u64| MergeParticipant {
+    let kind = if source_group.frozen || has_changed || refusal.is_some() {
+        MergeKind::Resolve { refusal }
+    } else {
+        let keyspace = records.keyspaces.get(&target.keyspace_id);
+        MergeKind::MoveChunk { is_hashed: keyspace.is_some_and(|keyspace| layout(keyspace) == Layout::Hash) }
+    };
+    let side = |shard: &Shard, leader_node: u64| MergeParticipant {
         shard: shard.shard_id,
         epoch: shard.epoch,
         leader_node,
-        range_epoch,
+        range_epoch: shard.range_epoch,
     };
     Some(Step::Merge(Merge {
         action: action.action_id,
-        target: side(target, target_group.leader_node, target_group.range_epoch),
-        source: side(source, source_group.leader_node, source_group.range_epoch),
-        is_hashed: records.keyspaces.get(&target.keyspace_id).is_some_and(|keyspace| layout(keyspace) == Layout::Hash),
-        is_frozen: source_group.frozen,
+        target: side(target, target_group.leader_node),
+        source: side(source, source_group.leader_node),
+        kind,
     }))
 }
 
@@ -95,14 +87,13 @@ pub fn next(records: &Records, observed: &Observed, action: &Action, target: &Sh
 #[must_use]
 pub fn follow(action: &Action, [target, source]: [&Shard; 2], boundary: &MergeBoundary, now_ms: u64) -> Step {
     let mut change = Change::default();
-    let wider = Shard { end: boundary.end.clone(), ..reshaped(target, boundary.target_epoch, now_ms) };
-    change.put(Record::Shard(wider));
-    let is_over = boundary.end == source.end;
+    let end = boundary.target.end();
+    change.put(Record::Shard(Shard { end: end.clone(), ..reshaped(target, boundary.target.epoch(), now_ms) }));
+    let is_over = *end == source.end;
     if is_over {
         change.delete(RecordKey::Shard(source.shard_id));
     } else {
-        let start = boundary.end.clone();
-        change.put(Record::Shard(Shard { start, ..reshaped(source, boundary.source_epoch, now_ms) }));
+        change.put(Record::Shard(Shard { start: end.clone(), ..reshaped(source, boundary.source.epoch(), now_ms) }));
     }
     let target = target.shard_id;
     let source = source.shard_id;

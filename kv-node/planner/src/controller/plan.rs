@@ -214,7 +214,8 @@ impl ClusterState<'_> {
         }
         let target = merges::before(self.records, shard)?;
         let target_group = self.observed.groups.get(&target.shard_id)?;
-        (group.frozen || target_group.range_end != target.end).then_some(target)
+        let has_grown = target_group.range_epoch > target.range_epoch && target_group.range_end != target.end;
+        (group.frozen || has_grown).then_some(target)
     }
 
     /// Transfers leadership away from draining nodes.

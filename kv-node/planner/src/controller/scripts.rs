@@ -13,6 +13,7 @@
 //!   `deaf N` (unreachable only for the controller), `knows N level=N` (runs another build);
 //! - shard state: `leader SHARD node=N`, `damage SHARD node=N`, `stuck SHARD`, `whole SHARD` (has no split key),
 //!   `freeze SHARD` (as a crashed controller leaves it), `overtake SHARD` (raises its range epoch),
+//!   `remember SHARD` and `lag SHARD` (its leader reports the remembered state), `apply SHARD` (ends that lag),
 //!   `size SHARD bytes=N`, `load SHARD [leader=CORES] [follower=CORES] [wave=SECONDS]` (a node has 4 cores);
 //! - time: `pass SECONDS`, `unwatched SECONDS` (with no controller), `watch MINUTES` (prints balancing steps);
 //! - output: `show`, `actions`, `silences` (recorded downtime), `outlook` (the balance report).
@@ -258,6 +259,18 @@ impl goldenscript::Runner for World {
             "freeze" => {
                 let group = self.groups.get_mut(&id()?).ok_or("no group")?;
                 (group.frozen, group.range_epoch) = (true, group.range_epoch + 1);
+                Ok(String::new())
+            }
+            "remember" => {
+                self.remembered = self.groups.get(&id()?).ok_or("no group")?.clone();
+                Ok(String::new())
+            }
+            "lag" => {
+                self.lagging.insert(id()?, self.remembered.clone());
+                Ok(String::new())
+            }
+            "apply" => {
+                self.lagging.remove(&id()?);
                 Ok(String::new())
             }
             "overtake" => {

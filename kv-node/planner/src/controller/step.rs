@@ -24,11 +24,11 @@ pub enum Step {
     Group(GroupStep),
     /// Finds a split key and starts a split.
     AutoSplit(AutoSplit),
-    /// Moves the next chunk of keys from a shard to its left neighbour.
+    /// A step of merging a shard into its left neighbour.
     Merge(Merge),
 }
 
-/// The move of one chunk of a merge.
+/// A step of a merge, which ends with a committed boundary between the two shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Merge {
     /// The id of the merge action.
@@ -37,10 +37,23 @@ pub struct Merge {
     pub target: MergeParticipant,
     /// The shard that gives up the keys.
     pub source: MergeParticipant,
-    /// Whether keys of one hash slot must move together.
-    pub is_hashed: bool,
-    /// Whether an interrupted step left the source frozen. This step then determines that step's outcome.
-    pub is_frozen: bool,
+    /// The operation.
+    pub kind: MergeKind,
+}
+
+/// The operation of a [`Merge`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MergeKind {
+    /// Moves the next chunk of keys.
+    MoveChunk {
+        /// Whether keys of one hash slot must move together.
+        is_hashed: bool,
+    },
+    /// Fences both shards against steps in flight, and resumes the source with the keys that the target has not taken.
+    Resolve {
+        /// Why the merge ends here, if it does.
+        refusal: Option<&'static str>,
+    },
 }
 
 /// One of the shards of a merge.
@@ -52,7 +65,7 @@ pub struct MergeParticipant {
     pub epoch: u64,
     /// The node that leads, as observed.
     pub leader_node: u64,
-    /// The observed version of the shard's key range.
+    /// The version of the shard's key range in the catalog.
     pub range_epoch: u64,
 }
 
@@ -162,8 +175,11 @@ impl fmt::Display for Step {
             Self::AutoSplit(AutoSplit { shard, epoch, why, .. }) => {
                 write!(f, "shard {shard} epoch {epoch} is split: {why}")
             }
-            Self::Merge(Merge { target, source, is_frozen, .. }) => {
-                let does = if *is_frozen { "checks which keys it took from" } else { "takes keys from" };
+            Self::Merge(Merge { target, source, kind, .. }) => {
+                let does = match kind {
+                    MergeKind::MoveChunk { .. } => "takes keys from",
+                    MergeKind::Resolve { .. } => "checks which keys it took from",
+                };
                 write!(
                     f,
                     "shard {} at node {} {does} shard {} at node {}",

@@ -150,6 +150,11 @@ fn automatically_split_neighbours_that_stay_small_are_merged() {
 }
 
 #[test]
+fn an_outdated_status_does_not_finish_a_merge() {
+    run("a_merge_with_a_lagging_leader");
+}
+
+#[test]
 fn shards_are_merged_in_pieces_across_controller_failovers() {
     run("shards_are_joined");
 }

@@ -14,8 +14,10 @@ use kv_proto::errors::ServiceError;
 use kv_proto::levels::FIRST;
 use kv_proto::pb::access::v1::SecurityMode;
 use kv_proto::pb::admin::v1::{Action, Node, NodeState, ReplicaRole, Shard, SplitShardRequest};
+use kv_proto::pb::raft::v1::ReplicaStepResponse;
 use kv_proto::timestamp::Timestamp;
 
+use super::committed::CommittedRange;
 use super::costs::Costs;
 use super::downtime::DowntimeTracker;
 use super::merge::{MergeBoundary, follow};
@@ -23,7 +25,7 @@ use super::observed::{Group, Levels, Observed};
 use super::outlook::outlook;
 use super::plan::plan;
 use super::restarts::RestartTracker;
-use super::step::{AutoSplit, GroupCheck, GroupCondition, GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
+use super::step::{AutoSplit, GroupCheck, GroupCondition, GroupStep, GroupStepKind, Merge, MergeKind, MergeParticipant, Step};
 use crate::edits::{bootstrap, levels, nodes, splits};
 
 const LAST_INDEX: u64 = 1000;
@@ -50,6 +52,9 @@ pub(super) struct World {
     pub(super) calm: bool,
     pub(super) kept: Option<(Records, Vec<Step>)>,
     pub(super) costs: Costs,
+    /// Outdated groups, which leaders that have not applied their logs report instead of the real ones.
+    pub(super) lagging: BTreeMap<u64, Group>,
+    pub(super) remembered: Group,
     /// Shards that have no split key.
     pub(super) whole: BTreeSet<u64>,
     /// The end key of the next merge chunk; `None` moves all keys.
@@ -176,7 +181,7 @@ impl World {
             alive,
             held: held.copied().collect(),
             damaged: self.damaged.intersection(&self.held).copied().collect(),
-            groups: led.map(|(shard, group)| (*shard, group.clone())).collect(),
+            groups: led.map(|(shard, group)| (*shard, self.lagging.get(shard).unwrap_or(group).clone())).collect(),
             stuck: self.stuck.clone(),
             unsplittable: self.whole.clone(),
             merge_after_ms: 2 * 3600 * 1000,
@@ -239,18 +244,20 @@ impl World {
         let target = shard(&step.target)?;
         let source = shard(&step.source)?;
         let mut target_group = self.groups.remove(&target.shard_id).ok_or("no group")?;
-        if !step.is_frozen {
+        if matches!(step.kind, MergeKind::MoveChunk { .. }) {
             let encoded = |key: String| [&source.start[..4], key.as_bytes()].concat().into();
             target_group.range_end = self.piece.take().map_or_else(|| source.end.clone(), encoded);
         }
         target_group.range_epoch += 1;
         let source_group = self.groups.get_mut(&source.shard_id).ok_or("no group")?;
         (source_group.frozen, source_group.range_epoch) = (false, source_group.range_epoch + 2);
-        let end = target_group.range_end.clone();
-        let target_epoch = target_group.range_epoch;
-        let source_epoch = source_group.range_epoch;
+        let committed = |group: &Group| {
+            let range_end = group.range_end.clone();
+            CommittedRange::of(&ReplicaStepResponse { range_end, range_epoch: group.range_epoch, ..Default::default() })
+        };
+        let refusal = if let MergeKind::Resolve { refusal } = step.kind { refusal.map(str::to_owned) } else { None };
+        let boundary = MergeBoundary { target: committed(&target_group), source: committed(source_group), refusal };
         self.groups.insert(target.shard_id, target_group);
-        let boundary = MergeBoundary { end, target_epoch, source_epoch, refusal: None };
         let Step::Catalog { change, .. } = follow(action, [target, source], &boundary, 5) else { return Ok(()) };
         self.apply(base, &change)
     }

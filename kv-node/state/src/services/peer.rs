@@ -282,6 +282,7 @@ impl PeerApi {
                 return Ok(ReplicaStepResponse { split_key: found.unwrap_or_default(), ..Default::default() });
             }
             Some(Step::Cede(step)) => {
+                check_merge_target(&self.shared.view.load(), &info, step.takers_range_epoch)?;
                 let piece = replica.cede(step.range_epoch, step.takers_range_epoch, step.together_bytes as usize).await;
                 let piece = piece.map_err(|error| membership(shard, error, &not_leader))?;
                 return Ok(ReplicaStepResponse { piece, ..with_range(&replica, &info)? });
@@ -353,6 +354,18 @@ impl PeerApi {
 
     fn status(&self, replica: &Replica, info: &ShardInfo) -> ReplicaStatus {
         replica_status(&replica.status(), self.shared.node().0, info.epoch())
+    }
+}
+
+/// Refuses to cede keys to a range of the target that the catalog has superseded. The controllers of 0.1.1 and earlier
+/// plan that from an outdated status, and then remove the frozen source without having copied it.
+fn check_merge_target(view: &CatalogView, source: &ShardInfo, planned_range_epoch: u64) -> Result<(), ServiceError> {
+    match view.shard_below(source.range.start()).filter(|target| target.descriptor.range_epoch > planned_range_epoch) {
+        Some(target) => {
+            let why = format!("the leader of shard {} has not applied its last split or merge", target.id());
+            Err(not_ready(why, STEP_TIMEOUT))
+        }
+        None => Ok(()),
     }
 }
 

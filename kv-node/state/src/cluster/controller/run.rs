@@ -17,13 +17,14 @@ use kv_node_base::time::now_ms;
 use kv_node_base::{log, stalls};
 use kv_node_catalog::current::CurrentCatalog;
 use kv_node_catalog::{Records, store, view};
+use kv_node_planner::controller::committed::CommittedRange;
 use kv_node_planner::controller::downtime::DowntimeTracker;
 use kv_node_planner::controller::merge::{self, MergeBoundary};
 use kv_node_planner::controller::observed::{Observed, SharedObservation, Sizes};
 use kv_node_planner::controller::plan::{awaits_nodes, plan};
 use kv_node_planner::controller::restarts::RestartTracker;
 use kv_node_planner::controller::step::{
-    AutoSplit, GroupCheck, GroupCondition, GroupStep, GroupStepKind, Merge, MergeParticipant, Step,
+    AutoSplit, GroupCheck, GroupCondition, GroupStep, GroupStepKind, Merge, MergeKind, MergeParticipant, Step,
 };
 use kv_node_planner::controller::transfers::Transfers;
 use kv_node_planner::edits::splits;
@@ -387,8 +388,8 @@ impl Controller {
         }
     }
 
-    /// Moves the next chunk of a merge and returns the step that records it. After an interruption, the next round
-    /// finds the source frozen.
+    /// Executes a step of a merge and returns the step that records the boundary. After an interruption, the next round
+    /// finds the source frozen or a range epoch raised.
     async fn merge(&self, records: &Records, step: &Merge) -> Option<Step> {
         let action = records.actions.get(&step.action)?;
         let [target, source] = [&step.target, &step.source].map(|side| records.shards.get(&side.shard));
@@ -413,32 +414,39 @@ impl Controller {
                 self.step_timeout(),
             )
         };
-        let together_bytes = if step.is_hashed { u32::try_from(SLOT_PREFIX_BYTES).unwrap_or(0) } else { 0 };
-        let takers_range_epoch = step.target.range_epoch;
-        let mut refusal = None;
-        let (frozen_since, taken) = if step.is_frozen {
-            let fence = WireStep::Fence(FenceStep {});
-            (step.source.range_epoch, ask(&step.target, fence).await?)
-        } else {
-            let cede =
-                WireStep::Cede(CedeStep { range_epoch: step.source.range_epoch, takers_range_epoch, together_bytes });
-            let ceded = ask(&step.source, cede).await?;
-            failpoint!("merge.ceded");
-            let taken = ask(&step.target, WireStep::Absorb(AbsorbStep { piece: ceded.piece })).await?;
-            if taken.range_end == source.start {
-                refusal = Some(SNAPSHOT_PINNED.to_owned());
+        let commit = |side: &MergeParticipant, wire: WireStep| {
+            ask(side, wire).map_ok(|response| CommittedRange::of(&response))
+        };
+        let fence = |side: &MergeParticipant| commit(side, WireStep::Fence(FenceStep {}));
+        let (frozen, target, refusal) = match step.kind {
+            // The source comes first. No chunk can be ceded after its fence, and none absorbed after the target's.
+            MergeKind::Resolve { refusal } => (fence(&step.source).await?, fence(&step.target).await?, refusal),
+            MergeKind::MoveChunk { is_hashed } => {
+                let cede = CedeStep {
+                    range_epoch: step.source.range_epoch,
+                    takers_range_epoch: step.target.range_epoch,
+                    together_bytes: if is_hashed { u32::try_from(SLOT_PREFIX_BYTES).unwrap_or(0) } else { 0 },
+                };
+                let ceded = ask(&step.source, WireStep::Cede(cede)).await?;
+                let frozen = CommittedRange::of(&ceded);
+                failpoint!("merge.ceded");
+                let target = commit(&step.target, WireStep::Absorb(AbsorbStep { piece: ceded.piece })).await?;
+                if target.epoch() > step.target.range_epoch {
+                    (frozen, target, None)
+                } else {
+                    // A replaced controller may send the same chunk again, when the pin has expired.
+                    (frozen, fence(&step.target).await?, Some(SNAPSHOT_PINNED))
+                }
             }
-            (ceded.range_epoch, taken)
         };
         failpoint!("merge.taken");
-        let end = taken.range_end;
-        let target_epoch = taken.range_epoch;
-        if end == source.end {
-            return Ok(MergeBoundary { end, target_epoch, source_epoch: frozen_since, refusal });
-        }
-        let thaw = WireStep::Thaw(ThawStep { range_epoch: frozen_since, start: end.clone() });
-        let source_epoch = ask(&step.source, thaw).await?.range_epoch;
-        Ok(MergeBoundary { end, target_epoch, source_epoch, refusal })
+        let source = if *target.end() == source.end {
+            frozen
+        } else {
+            let thaw = ThawStep { range_epoch: frozen.epoch(), start: target.end().clone() };
+            commit(&step.source, WireStep::Thaw(thaw)).await?
+        };
+        Ok(MergeBoundary { target, source, refusal: refusal.map(str::to_owned) })
     }
 
     fn step_timeout(&self) -> Duration {

@@ -1,0 +1,35 @@
+//! What a Raft group has committed, as its leader confirms in the response to a step.
+//!
+//! A status report ([`Group`](super::observed::Group)) may come from a leader that has not applied its log, or that was
+//! replaced. It therefore only says when to try a step. A step that removes data takes a type of this module instead,
+//! which no status report converts into (ADR 0112).
+
+use bytes::Bytes;
+use kv_proto::pb::raft::v1::ReplicaStepResponse;
+
+/// A shard's key range after an entry that its leader has just committed and applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommittedRange {
+    end: Bytes,
+    epoch: u64,
+}
+
+impl CommittedRange {
+    /// Reads the response to a step that commits an entry: cede, absorb, fence or thaw.
+    #[must_use]
+    pub fn of(response: &ReplicaStepResponse) -> Self {
+        Self { end: response.range_end.clone(), epoch: response.range_epoch }
+    }
+
+    /// Returns the encoded end key.
+    #[must_use]
+    pub fn end(&self) -> &Bytes {
+        &self.end
+    }
+
+    /// Returns the range epoch.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+}
