@@ -60,6 +60,15 @@ pub struct SplitOrigin {
     pub leader: ReplicaId,
 }
 
+/// A split entry in the parent's log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SplitEntry {
+    /// The entry's id.
+    pub log_id: LogId,
+    /// The shard that it creates.
+    pub child: ShardId,
+}
+
 /// The applied log id of a new split child. It stands for the inherited state, and replaces the initial entry of other
 /// groups.
 pub(crate) const BIRTH: LogId = LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 0 };

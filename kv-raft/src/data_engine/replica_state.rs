@@ -33,13 +33,13 @@ use super::leased::LeaseIndex;
 use super::mvcc::pinned_snapshots::PinnedSnapshots;
 use super::options::Table;
 use super::row_cache::CacheGate;
-use super::rows::{self, AppliedRow, BirthRow, LogIdRow, MembershipRow, RecordRow, damaged};
+use super::rows::{self, AppliedRow, BirthRow, LogIdRow, MembershipRow, RecordRow, SplitEntryRow, damaged};
 use super::session_clock::SessionClock;
 use super::store::Store;
 use super::txn::locks::Locks;
 use super::write_buffer::WriteBuffer;
 use crate::clock::millis;
-use crate::types::{BIRTH, LogId, SplitOrigin, StoredMembership};
+use crate::types::{BIRTH, LogId, SplitEntry, SplitOrigin, StoredMembership};
 
 /// The public description of a stored replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,6 +87,8 @@ pub(crate) struct Progress {
     /// Whether the shard has stopped serving because a merge is moving its keys.
     pub(crate) frozen: bool,
     pub(crate) split_origin: Option<SplitOrigin>,
+    /// The last split of this shard that took effect, unless an older build applied it. No entry's effect depends on it.
+    pub(crate) last_split: Option<SplitEntry>,
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: Arc<StoredMembership>,
     pub(crate) last_commit: Timestamp,
@@ -227,6 +229,7 @@ impl LocalReplicaState {
             range_epoch: record.range_epoch,
             frozen: record.frozen,
             split_origin: record.split_origin.map(SplitOrigin::from),
+            last_split: record.last_split.map(SplitEntry::from),
             applied: applied.applied.map(LogId::from),
             membership: Arc::new(membership),
             last_commit: Timestamp(applied.last_commit),
@@ -383,6 +386,7 @@ impl LocalReplicaState {
             frozen: progress.frozen,
             inherited: progress.inherited.rows(),
             retention_epoch: self.retention_epoch(),
+            last_split: progress.last_split.map(SplitEntryRow::from),
         };
         batch.put_cf(meta, keys::meta_record(self.shard), rows::encode(&record));
         self.put_membership(store, progress, batch);

@@ -60,6 +60,7 @@ impl DataEngine {
             range_epoch,
             frozen: false,
             split_origin: None,
+            last_split: None,
             applied: None,
             membership: Arc::new(StoredMembership::default()),
             last_commit: Timestamp(0),
@@ -111,6 +112,11 @@ impl DataEngine {
         self.0.replica_states.write().remove(&shard);
         drop(replica_state);
         self.collect_extents()
+    }
+
+    /// Returns whether this or a later replica of the shard was destroyed on this node.
+    pub(crate) fn was_destroyed(&self, shard: ShardId, replica: ReplicaId) -> Result<bool, DataError> {
+        Ok(self.tombstone(shard)?.is_some_and(|destroyed| replica <= destroyed))
     }
 
     /// Returns the highest replica id of the shard that was destroyed on this node.

@@ -228,7 +228,7 @@ impl RaftContext {
         for (shard, replica) in orphans.into_iter().filter(|(shard, _)| !expected.contains(shard)) {
             // Except for a split child, a replica's data is created before its log, and its tombstone is written before
             // the log is deleted.
-            if data.tombstone(shard)?.is_none_or(|destroyed| destroyed < replica) {
+            if !data.was_destroyed(shard, replica)? {
                 let folder = log.dir().to_owned();
                 let data = data.dir().to_owned();
                 return Err(StartError::DataLost { shard, replica, folder, data });

@@ -22,7 +22,7 @@ use super::Replica;
 use crate::failpoint;
 use crate::state_machine::{SnapshotData, SnapshotSink};
 use crate::transport::{self, Inbound, Origin};
-use crate::types::{Entry, ShardRaft, SnapshotMeta, Vote};
+use crate::types::{Entry, LogId, ShardRaft, SnapshotMeta, Vote};
 
 impl Inbound for Replica {
     fn replica(&self) -> ReplicaId {
@@ -55,6 +55,10 @@ impl Inbound for Replica {
 
     fn stopping(&self) -> CancellationToken {
         self.stopping.clone()
+    }
+
+    fn prepare_for_snapshot(self: Arc<Self>, vote: Vote, covered: Vec<LogId>) -> BoxFuture<'static, Result<(), String>> {
+        async move { self.apply_committed_splits(vote, &covered).await }.boxed()
     }
 
     fn begin_snapshot(&self, meta: SnapshotMeta) -> Result<SnapshotSink, String> {

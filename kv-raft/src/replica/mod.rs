@@ -45,6 +45,7 @@ mod leader_transfer;
 
 mod merge;
 mod split;
+mod unapplied_splits;
 
 mod expiry;
 mod leases;

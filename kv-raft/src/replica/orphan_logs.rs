@@ -2,22 +2,21 @@
 //! flush, which loses the child replica but not its log.
 //!
 //! The child's log proves that this node had applied the split entry. That entry is therefore marked committed, and
-//! replaying it recreates the child.
+//! replaying it recreates the child. The log of a destroyed replica proves nothing, because that replica may have come
+//! from a snapshot.
 //!
 //! Not here: leftover logs of destroyed replicas (`context`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 
-use futures::StreamExt as _;
 use kv_proto::ids::{ReplicaId, ShardId};
 use openraft::storage::RaftLogStorage as _;
-use openraft::{EntryPayload, RaftLogReader as _};
 
 use super::errors::StartError;
-use crate::admin_command::AdminCommand;
+use super::unapplied_splits::split_entries;
 use crate::data_engine::DataEngine;
 use crate::log_store::{LogEngine, LogError};
+use crate::types::LogId;
 
 /// Returns the `orphans` that replaying a split will recreate, and marks those split entries as committed.
 pub(crate) async fn expected(
@@ -25,35 +24,28 @@ pub(crate) async fn expected(
     data: &DataEngine,
     orphans: &BTreeMap<ShardId, ReplicaId>,
 ) -> Result<BTreeSet<ShardId>, StartError> {
+    let mut children = BTreeSet::new();
+    for (shard, replica) in orphans {
+        if !data.was_destroyed(*shard, *replica)? {
+            children.insert(*shard);
+        }
+    }
     let mut expected = BTreeSet::new();
-    if orphans.is_empty() {
+    if children.is_empty() {
         return Ok(expected);
     }
-    let applied: BTreeMap<ShardId, u64> =
-        data.replicas().into_iter().filter_map(|held| Some((held.shard, held.applied?.index))).collect();
-    let failed = |shard, reason: std::io::Error| LogError::Read { shard, reason: reason.to_string() };
+    let applied: BTreeMap<ShardId, LogId> =
+        data.replicas().into_iter().filter_map(|held| Some((held.shard, held.applied?))).collect();
     for (shard, replica) in log.shards() {
+        let failed = |reason: std::io::Error| LogError::Read { shard, reason: reason.to_string() };
         let mut store = log.store(shard, replica)?;
-        let from = applied.get(&shard).map_or(0, |applied| applied + 1);
-        let from = from.max(store.bounds().last_purged_log_id.map_or(0, |purged| purged.index + 1));
-        let Some(last) = store.bounds().last_log_id.filter(|last| last.index >= from) else { continue };
-        let mut reader = store.get_log_reader().await;
-        let mut committed = store.read_committed().await.map_err(|error| failed(shard, error))?;
-        {
-            let mut entries = pin!(reader.entries_stream(from..=last.index).await);
-            while let Some(entry) = entries.next().await {
-                let entry = entry.map_err(|error| failed(shard, error))?;
-                let EntryPayload::Normal(batch) = &entry.payload else { continue };
-                if let Some((_, AdminCommand::Split(split) | AdminCommand::SplitWithJournal(split))) = batch.changes_range()
-                    && orphans.contains_key(&ShardId(split.child))
-                    // Only the first entry counts, because a repeated proposal may never have been committed.
-                    && expected.insert(ShardId(split.child))
-                {
-                    committed = committed.max(Some(entry.log_id));
-                }
-            }
+        let mut splits = split_entries(&mut store, applied.get(&shard).copied()).await.map_err(failed)?;
+        // Only the first entry counts, because a repeated proposal may never have been committed.
+        splits.retain(|split| children.contains(&split.child) && expected.insert(split.child));
+        if let Some(split) = splits.last() {
+            let committed = store.read_committed().await.map_err(failed)?;
+            store.save_committed(committed.max(Some(split.log_id))).await.map_err(failed)?;
         }
-        store.save_committed(committed).await.map_err(|error| failed(shard, error))?;
     }
     Ok(expected)
 }

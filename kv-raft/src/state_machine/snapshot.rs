@@ -26,7 +26,7 @@ use crate::data_engine::{
 };
 use crate::failpoint;
 use crate::pins::{PinGuard, PinSet};
-use crate::types::{LogId, ShardRaft, SnapshotMeta, StoredMembership};
+use crate::types::{LogId, ShardRaft, SnapshotMeta, SplitEntry, StoredMembership};
 
 /// The files of a snapshot of at least this size are recompressed after their installation (docs/adr/0083).
 const RECOMPRESS_BYTES_MIN: u64 = 1 << 20;
@@ -80,6 +80,11 @@ impl SnapshotView {
     #[must_use]
     pub fn meta(&self) -> SnapshotMeta {
         meta_of(&self.progress)
+    }
+
+    /// Returns the entry of the shard's last split.
+    pub(crate) fn last_split(&self) -> Option<LogId> {
+        self.progress.last_split.map(|split| split.log_id)
     }
 
     pub(super) fn store(&self) -> &Arc<Store> {
@@ -215,6 +220,7 @@ fn announced(
         range_epoch: summary.range_epoch,
         frozen: summary.frozen,
         split_origin: before.split_origin,
+        last_split: summary.last_split.map(SplitEntry::from),
         applied,
         membership: Arc::new(membership),
         last_commit: Timestamp(state.last_commit),

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use super::snapshot::SnapshotView;
 use crate::blocking::{BlockingTask, spawn_blocking};
-use crate::data_engine::rows::{self, MembershipRow, SummaryRow};
+use crate::data_engine::rows::{self, MembershipRow, SplitEntryRow, SummaryRow};
 use crate::data_engine::{DataError, RowKind, ScratchDir, format1, keys};
 use crate::failpoint;
 
@@ -221,6 +221,7 @@ impl Cursor {
             frozen: progress.frozen,
             retention_ms: Some(self.view.retention.0),
             retention_epoch: self.view.retention.1,
+            last_split: progress.last_split.map(SplitEntryRow::from),
         };
         if self.has_fields {
             return (keys::meta_summary(keys::META_SUMMARY, self.extent), rows::encode(&summary));

@@ -22,7 +22,7 @@ use crate::admin_command::{AdminCommand, Split};
 use crate::clock::millis;
 use crate::data_engine::{Batch, DataError, InheritedChanges, LocalReplicaState, Progress, Table, keys};
 use crate::failpoint;
-use crate::types::{BIRTH, LogId, SplitOrigin, StoredMembership};
+use crate::types::{BIRTH, LogId, SplitEntry, SplitOrigin, StoredMembership};
 
 impl Core {
     /// Applies an admin command that changes the range or retention. An outdated command has no effect. Blocking.
@@ -60,6 +60,7 @@ impl Core {
                     child = self.child(&progress, split, inherits_journal, &right, &mut batch)?;
                     progress.areas = progress.areas.part(&left);
                     progress.range = left;
+                    progress.last_split = Some(SplitEntry { log_id, child: ShardId(split.child) });
                 }
             }
             AdminCommand::Fence { range_epoch } => {
@@ -133,7 +134,7 @@ impl Core {
         let shard = ShardId(split.child);
         let replica = replica_state.replica;
         let membership = parent.membership.membership();
-        let is_gone = engine.tombstone(shard)?.is_some_and(|destroyed| replica <= destroyed);
+        let is_gone = engine.was_destroyed(shard, replica)?;
         if membership.get_node(&replica.0).is_none() || is_gone || engine.replica_state(shard).is_ok() {
             return Ok(None);
         }
@@ -157,6 +158,7 @@ impl Core {
             joined_at,
             range: range.clone(),
             split_origin: Some(split_origin),
+            last_split: None,
             applied: Some(BIRTH),
             membership: Arc::new(StoredMembership::new(Some(BIRTH), membership.clone())),
             ..Progress::clone(parent)

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::state_machine::{SnapshotData, SnapshotSink};
-use crate::types::{SnapshotMeta, Vote};
+use crate::types::{LogId, SnapshotMeta, Vote};
 
 /// The sender of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +42,9 @@ pub(crate) trait Inbound: Send + Sync + 'static {
 
     /// Returns a token that is cancelled when the replica stops, so that its partial snapshots are discarded.
     fn stopping(&self) -> CancellationToken;
+
+    /// Applies the entries that must not be skipped by a snapshot, which covers the entries `covered`.
+    fn prepare_for_snapshot(self: Arc<Self>, vote: Vote, covered: Vec<LogId>) -> BoxFuture<'static, Result<(), String>>;
 
     /// Allocates storage for an incoming snapshot. Blocking.
     fn begin_snapshot(&self, meta: SnapshotMeta) -> Result<SnapshotSink, String>;

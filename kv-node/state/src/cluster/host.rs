@@ -15,7 +15,7 @@ pub mod leading;
 pub mod reconcile;
 pub mod report;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -181,7 +181,9 @@ impl Host {
         let _alone = self.reconciling.lock().await;
         // A replica that replaces an older one of the same shard is created in the pass after that one is destroyed.
         loop {
-            let steps = plan(view, self.node, &self.held(), &self.context.data().replicas());
+            // Read the logs first: a split that is applied meanwhile then shows in the stored replicas.
+            let Ok(logged) = self.logged_children(view).await else { return false };
+            let steps = plan(view, self.node, &self.held(), &self.context.data().replicas(), &logged);
             if steps.is_empty() {
                 return true;
             }
@@ -191,6 +193,22 @@ impl Host {
                 return false;
             }
         }
+    }
+
+    /// Returns the shards that split entries will create once the replicas that are behind the catalog apply them.
+    async fn logged_children(&self, view: &CatalogView) -> std::io::Result<BTreeSet<ShardId>> {
+        let mut children = BTreeSet::new();
+        let held = self.held();
+        if view.shards().all(|info| info.replica_on(self.node).is_none() || held.contains_key(&info.id())) {
+            return Ok(children);
+        }
+        for replica in self.replicas() {
+            let listed = view.shard(replica.shard()).map_or(0, |info| info.descriptor.range_epoch);
+            if replica.range().is_ok_and(|(_, range_epoch)| range_epoch < listed) {
+                children.extend(replica.unapplied_splits().await?.iter().map(|split| split.child));
+            }
+        }
+        Ok(children)
     }
 
     /// Returns all running and partly destroyed replicas.

@@ -20,7 +20,7 @@ use kv_node_catalog::{CatalogView, Records, ShardInfo};
 use kv_node_planner::edits::nodes;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
-use kv_proto::pb::admin::v1::{CheckShardResponse, ContentDigest, Node, ReplicaStatus};
+use kv_proto::pb::admin::v1::{CheckShardResponse, ContentDigest, Node, Replica as ShardReplica, ReplicaRole, ReplicaStatus};
 use kv_proto::pb::raft::v1::peer_service_server::PeerService;
 use kv_proto::pb::raft::v1::replica_step_request::Step;
 use kv_proto::pb::raft::v1::{
@@ -54,6 +54,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Poll interval while waiting for entries to commit.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long a step waits for a split child's first commit. The controller's other steps wait meanwhile.
+const CHILD_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A join is forwarded once to the catalog leader, and once more if leadership has just moved.
 const JOIN_HOPS_MAX: u32 = 2;
@@ -253,6 +256,7 @@ impl PeerApi {
             let outcome = outcome.map_err(|error| crate::errors::propose(error, &routing, &info))?;
             return Ok(ReplicaStepResponse { check: Some(check_shard(&outcome)), ..Default::default() });
         }
+        self.await_last_child(&replica, request.step.as_ref(), &not_leader).await?;
         let is_transfer = matches!(request.step, Some(Step::TransferLeader(_)));
         let taken = match request.step {
             Some(Step::AddLearner(step)) => replica.add_learner(ReplicaId(step.replica_id), NodeId(step.node_id)).await,
@@ -315,6 +319,40 @@ impl PeerApi {
         taken.map_err(|error| membership(shard, error, &not_leader))?;
         let leader = if is_transfer { self.status(&replica, &info) } else { self.committed(&replica, &info).await? };
         Ok(ReplicaStepResponse { leader: Some(leader), ..Default::default() })
+    }
+
+    /// Holds back a step that could discard the parent's copies of a split child, until that child has committed an
+    /// entry and so is on a majority of its own disks (ADR 0112).
+    async fn await_last_child(
+        &self,
+        parent: &Replica,
+        step: Option<&Step>,
+        not_leader: &(impl Fn() -> ServiceError + Sync),
+    ) -> Result<(), ServiceError> {
+        let next_child = match step {
+            Some(Step::Split(step)) if !step.give_up => Some(ShardId(step.new_shard_id)),
+            Some(Step::Cede(_) | Step::ChangeVoters(_)) => None,
+            Some(_) | None => return Ok(()),
+        };
+        // A child starts with the parent's replica ids. Once this one is gone, the child has committed a change.
+        let is_voter_here = |child: &ShardId| {
+            let is_own = |known: &ShardReplica| {
+                (known.replica_id, known.node_id, known.role()) == (parent.replica().0, self.shared.node().0, ReplicaRole::Voter)
+            };
+            self.shared.view.load().shard(*child).is_some_and(|info| info.descriptor.replicas.iter().any(is_own))
+        };
+        let until = Instant::now() + CHILD_TIMEOUT;
+        loop {
+            let child = parent.unconfirmed_child().await.map_err(|error| membership(parent.shard(), error, not_leader))?;
+            let Some(child) = child.filter(|child| Some(*child) != next_child && is_voter_here(child)) else {
+                return Ok(());
+            };
+            if Instant::now() > until {
+                let why = format!("shard {child}, which was split off, is not yet on a majority of its replicas");
+                return Err(not_ready(why, STEP_TIMEOUT));
+            }
+            tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
+        }
     }
 
     /// Waits until this node's catalog has the shard at the planned epoch. Any other epoch is a conflict.

@@ -80,6 +80,7 @@ impl From<&RecordRow> for rows::RecordRow {
             split_origin: None,
             inherited: Vec::new(),
             retention_epoch: 0,
+            last_split: None,
         }
     }
 }
@@ -168,6 +169,7 @@ impl From<SummaryRow> for rows::SummaryRow {
             frozen: false,
             retention_ms: None,
             retention_epoch: 0,
+            last_split: None,
         }
     }
 }

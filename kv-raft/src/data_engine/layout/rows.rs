@@ -36,7 +36,7 @@ use crate::command::{KeyRevisions, Lifetime, NO_OWNER, Versioned};
 use crate::data_engine::error::DataError;
 use crate::data_engine::etcd::revisions::Revisions;
 use crate::data_engine::session_clock::SessionClock;
-use crate::types::{LeaderId, LogId, Member, Membership, SplitOrigin, StoredMembership};
+use crate::types::{LeaderId, LogId, Member, Membership, SplitEntry, SplitOrigin, StoredMembership};
 
 /// The flag of a version with an expiry time.
 const EXPIRES: u8 = 1;
@@ -256,6 +256,30 @@ pub(crate) struct RecordRow {
     /// The keyspace epoch of the last retention change.
     #[prost(uint64, tag = "11")]
     pub(crate) retention_epoch: u64,
+    /// The last split of this shard. Older builds drop the field.
+    #[prost(message, optional, tag = "12")]
+    pub(crate) last_split: Option<SplitEntryRow>,
+}
+
+/// The stored form of [`SplitEntry`].
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct SplitEntryRow {
+    #[prost(message, required, tag = "1")]
+    log_id: LogIdRow,
+    #[prost(uint64, tag = "2")]
+    child: u64,
+}
+
+impl From<SplitEntry> for SplitEntryRow {
+    fn from(SplitEntry { log_id, child }: SplitEntry) -> Self {
+        Self { log_id: log_id.into(), child: child.0 }
+    }
+}
+
+impl From<SplitEntryRow> for SplitEntry {
+    fn from(SplitEntryRow { log_id, child }: SplitEntryRow) -> Self {
+        Self { log_id: log_id.into(), child: ShardId(child) }
+    }
 }
 
 /// An ancestor shard's journal, inherited up to a position.
@@ -463,6 +487,9 @@ pub(crate) struct SummaryRow {
     /// The keyspace epoch of the last retention change.
     #[prost(uint64, tag = "8")]
     pub(crate) retention_epoch: u64,
+    /// The last split of this shard. Older builds drop the field.
+    #[prost(message, optional, tag = "9")]
+    pub(crate) last_split: Option<SplitEntryRow>,
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ use crate::state_machine::SnapshotSink;
 use crate::tasks::SpawnBoxed as _;
 use crate::transport::registry::Inbound;
 use crate::transport::{Inner, messages};
-use crate::types::{SnapshotMeta, Vote};
+use crate::types::{LogId, SnapshotMeta, Vote};
 
 type Parts = BoxStream<'static, Result<SendSnapshotRequest, Status>>;
 type Responses = mpsc::Sender<Result<SendSnapshotResponse, Status>>;
@@ -156,6 +156,8 @@ struct Announced {
     header: SnapshotHeader,
     vote: Vote,
     meta: SnapshotMeta,
+    /// The entries that the snapshot is known to cover: its last one, and the shard's last split.
+    covered: Vec<LogId>,
 }
 
 impl Announced {
@@ -164,7 +166,9 @@ impl Announced {
         let mut bytes = header.meta.clone();
         let last_log_id = codec::decode_optional_log_id(&mut bytes).map_err(|e| e.to_string())?;
         let last_membership = codec::decode_stored_membership(&mut bytes).map_err(|e| e.to_string())?;
-        Ok(Self { header, vote, meta: SnapshotMeta { last_log_id, last_membership } })
+        let last_split = (!header.last_split.is_empty()).then(|| codec::decode_log_id(&mut header.last_split.clone()));
+        let covered = last_split.transpose().map_err(|e| e.to_string())?.into_iter().chain(last_log_id).collect();
+        Ok(Self { header, vote, meta: SnapshotMeta { last_log_id, last_membership }, covered })
     }
 }
 
@@ -175,15 +179,18 @@ async fn begin(
     stream: Incoming,
     permit: OwnedSemaphorePermit,
 ) {
-    let Announced { header, vote, meta } = announced;
+    let Announced { header, vote, meta, covered } = announced;
     let shard = header.shard_id;
     let from = header.from_node_id;
     // This releases the shard's previous partial snapshot, though possibly only after the new one is allocated.
     let arrival = inner.snapshots.arriving.begin(header);
     let beginning = Arc::clone(&replica);
     let its_meta = meta.clone();
-    let begun = spawn_blocking(move || beginning.begin_snapshot(its_meta)).await;
-    let received = match begun.map_err(|e| e.to_string()).and_then(|begun| begun) {
+    let begun = async {
+        Arc::clone(&beginning).prepare_for_snapshot(vote, covered).await?;
+        spawn_blocking(move || beginning.begin_snapshot(its_meta)).await.map_err(|e| e.to_string())?
+    };
+    let received = match begun.await {
         Ok(sink) => SnapshotReceiver { inner, replica, arrival, sink }.run(stream, permit, vote, meta).await,
         Err(reason) => Err(send_error(&stream.responses, Status::unavailable(reason)).await),
     };

@@ -32,7 +32,7 @@ use crate::failpoint;
 use crate::state_machine::{SnapshotData, SnapshotFile as MadeFile, SnapshotSource, SnapshotView, chunk_checksum};
 use crate::transport::network::ReplicaAddress;
 use crate::transport::{Inner, link, messages};
-use crate::types::{SnapshotMeta, Vote};
+use crate::types::{LogId, SnapshotMeta, Vote};
 
 /// The delay between attempts to reconnect to the receiver.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
@@ -169,8 +169,8 @@ struct Outgoing<'a> {
 
 impl<'a> Outgoing<'a> {
     fn new(inner: &'a Inner, sending: &TransferSpec, view: Box<SnapshotView>) -> Self {
+        let header = header(inner, sending, view.last_split());
         let files = Files::Of(view);
-        let header = header(inner, sending);
         Self { inner, header, files, current: None, confirmed: Position::default(), made: 0, bytes: 0 }
     }
 
@@ -246,7 +246,9 @@ impl<'a> Outgoing<'a> {
     }
 }
 
-fn header(inner: &Inner, sending: &TransferSpec) -> SnapshotHeader {
+fn header(inner: &Inner, sending: &TransferSpec, last_split: Option<LogId>) -> SnapshotHeader {
+    let mut split = BytesMut::new();
+    last_split.iter().for_each(|log_id| codec::encode_log_id(log_id, &mut split));
     let mut meta = BytesMut::new();
     codec::encode_optional_log_id(sending.meta.last_log_id.as_ref(), &mut meta);
     codec::encode_stored_membership(&sending.meta.last_membership, &mut meta);
@@ -262,6 +264,7 @@ fn header(inner: &Inner, sending: &TransferSpec) -> SnapshotHeader {
         vote: messages::encode_vote_alone(&sending.vote),
         incarnation: inner.config.incarnation,
         sending: inner.snapshots.next_sending.fetch_add(1, Ordering::Relaxed),
+        last_split: split.freeze(),
     }
 }
 

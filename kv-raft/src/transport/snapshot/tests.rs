@@ -100,6 +100,10 @@ impl Inbound for Held {
         self.stopping.clone()
     }
 
+    fn prepare_for_snapshot(self: Arc<Self>, _: Vote, _: Vec<LogId>) -> BoxFuture<'static, Result<(), String>> {
+        Box::pin(async { Ok(()) })
+    }
+
     fn begin_snapshot(&self, meta: SnapshotMeta) -> Result<SnapshotSink, String> {
         self.engine.receive_snapshot(self.shard, meta).map_err(|error| error.to_string())
     }

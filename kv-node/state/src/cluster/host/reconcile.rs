@@ -2,7 +2,7 @@
 //!
 //! Not here: executing the steps, or any other I/O (`host`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv_node_catalog::{CatalogView, ShardInfo};
@@ -27,12 +27,14 @@ pub enum HostStep {
 }
 
 /// Returns the steps of one pass. If a shard's old replica must be destroyed, its new one is created in the next pass.
+/// `logged` lists the children of split entries that local replicas have logged and not applied.
 #[must_use]
 pub fn plan(
     view: &CatalogView,
     node: NodeId,
     held: &BTreeMap<ShardId, ReplicaId>,
     stored: &[ReplicaRecord],
+    logged: &BTreeSet<ShardId>,
 ) -> Vec<HostStep> {
     if view.version() == 0 {
         return Vec::new();
@@ -40,9 +42,11 @@ pub fn plan(
     let destroy = held.iter().filter(|(shard, replica)| is_dropped(view, **shard, **replica));
     let destroy = destroy.map(|(shard, replica)| HostStep::Destroy { shard: *shard, replica: *replica });
     let wanted = view.shards().filter_map(|info| Some((info, info.replica_on(node)?)));
-    // An overlapping stored range means that this node has yet to apply a split, which will create the replica.
+    // An overlapping stored range means that this node has yet to apply a split, which will create the replica. The
+    // ranges do not overlap yet if a merge precedes that split in the log.
     let is_stored = |info: &ShardInfo| {
-        stored.iter().any(|record| record.shard == info.id() || record.range.intersection(&info.range).is_some())
+        logged.contains(&info.id())
+            || stored.iter().any(|record| record.shard == info.id() || record.range.intersection(&info.range).is_some())
     };
     let create = wanted.filter(|(info, _)| !held.contains_key(&info.id()) && !is_stored(info));
     let create = create.map(|(info, replica)| {
@@ -99,6 +103,10 @@ mod tests {
     use kv_proto::timestamp::Timestamp;
 
     use super::*;
+
+    fn plan(view: &CatalogView, node: NodeId, held: &BTreeMap<ShardId, ReplicaId>, stored: &[ReplicaRecord]) -> Vec<HostStep> {
+        super::plan(view, node, held, stored, &BTreeSet::new())
+    }
 
     fn view(replicas: &[(u64, u64)], next_replica_id: u64, creating: bool) -> CatalogView {
         let replica =
@@ -212,6 +220,12 @@ mod tests {
         assert_eq!(plan(&splitting, NodeId(1), &held(9, 1), &[]), []);
         catalog.actions.clear();
         assert_eq!(plan(&CatalogView::new(catalog).unwrap(), NodeId(1), &held(9, 1), &[]).len(), 1);
+    }
+
+    #[test]
+    fn no_empty_replica_takes_the_place_of_a_child_whose_split_is_in_the_log() {
+        let steps = |child| super::plan(&view(&[(1, 1)], 2, false), NodeId(1), &BTreeMap::new(), &[], &[ShardId(child)].into());
+        assert_eq!([steps(5).len(), steps(6).len()], [0, 1]);
     }
 
     #[test]

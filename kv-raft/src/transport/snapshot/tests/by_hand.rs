@@ -40,6 +40,7 @@ fn header(shard: ShardId, sending: u64) -> SnapshotHeader {
         vote: messages::encode_vote_alone(&vote(2)),
         incarnation: 1,
         sending,
+        last_split: bytes::Bytes::new(),
     }
 }
 
