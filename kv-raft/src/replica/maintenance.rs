@@ -192,7 +192,7 @@ fn needs_polls(replica: &Replica, until: Timestamp) -> bool {
 }
 
 /// Unblocks elections in which the only viable candidate is unfit to lead, or in which voters still hear a leader that
-/// has lost its quorum.
+/// has lost its quorum. Completes interrupted changes of voters, whose shards never hibernate.
 pub(super) async fn watch_elections(shared: Arc<Shared>) {
     // The replicas count these polls as election timeouts, so none may come early.
     let mut polls = interval(shared.timing.election_max);
@@ -201,6 +201,7 @@ pub(super) async fn watch_elections(shared: Arc<Shared>) {
         for replica in shared.awake() {
             replica.consider_standing();
             replica.consider_silence();
+            replica.consider_joint_configuration();
         }
     }
 }

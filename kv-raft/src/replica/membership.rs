@@ -1,20 +1,23 @@
 //! Raft membership changes: adding and removing learners, and changing the voters. Each step is safe on its own.
 //!
 //! Invariants: one step runs at a time; a step that would make the shard depend on a dead or lagging replica is
-//! rejected up front; steps are idempotent.
+//! rejected up front; steps are idempotent; a leader completes an interrupted change of voters by itself.
 //!
 //! Not here: leader transfer (`leader_transfer`); planning the steps and checking their epoch (kv-node,
 //! `cluster::controller`).
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use kv_proto::ids::{NodeId, ReplicaId};
 use openraft::ChangeMembers;
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
 
 use super::{MembershipError, ReadError, Replica};
 use crate::failpoint;
+use crate::tasks::SpawnBoxed as _;
 use crate::types::{FollowerState, Member, ReplicaState, ShardRaft, is_backlogged};
 
 /// The maximum lag, in entries, for promotion to voter. Such a learner catches up within the time of a request.
@@ -57,8 +60,7 @@ impl Replica {
         self.changed(self.raft.change_membership(change, false).await)
     }
 
-    /// Sets the voters through joint consensus. Removed voters leave the group. If a leader failure interrupts the
-    /// change, repeating the call completes it.
+    /// Sets the voters through joint consensus. Removed voters leave the group.
     pub async fn change_voters(&self, voters: BTreeSet<ReplicaId>) -> Result<(), MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
         let status = self.confirmed_status().await?;
@@ -76,6 +78,36 @@ impl Replica {
         let voters: BTreeSet<u64> = voters.into_iter().map(|replica| replica.0).collect();
         failpoint!("membership.change_voters");
         self.changed(self.raft.change_membership(voters, false).await)
+    }
+
+    /// Starts to leave a joint configuration that no call of [`Replica::change_voters`] is about to leave, because its
+    /// leader failed or its caller gave up. The shard needs a majority of both sets of voters until then.
+    pub(super) fn consider_joint_configuration(self: &Arc<Self>) {
+        if self.is_leader() && self.joint_goal().is_some() {
+            let replica = Arc::clone(self);
+            self.tasks.spawn_boxed(async move {
+                let left = tokio::time::timeout(replica.quorum_timeout(), replica.leave_joint_configuration());
+                // The next poll tries again.
+                let _ = replica.stopping.run_until_cancelled(left).await;
+            });
+        }
+    }
+
+    async fn leave_joint_configuration(&self) -> Result<(), MembershipError> {
+        let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
+        self.confirmed_status().await?;
+        let Some(voters) = self.joint_goal() else { return Ok(()) };
+        tracing::info!(shard = %self.shard, to = ?voters, "completing an interrupted change of voters");
+        self.changed(self.raft.change_membership(voters, false).await)
+    }
+
+    /// Returns the new voters of a joint configuration that is committed.
+    fn joint_goal(&self) -> Option<BTreeSet<u64>> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let configuration = &metrics.membership_config;
+        let [_, .., goal] = configuration.membership().get_joint_config().as_slice() else { return None };
+        (metrics.last_applied >= *configuration.log_id()).then(|| goal.clone())
     }
 
     /// The status, once a majority has confirmed that this replica leads; wakes the shard.

@@ -207,6 +207,10 @@ impl ActionDriver<'_> {
     }
 
     fn change_voters(&self, group: &Group) -> Option<StageDecision> {
+        if group.is_joint {
+            // The leader leaves the joint configuration by itself.
+            return Some(StageDecision::Wait);
+        }
         let voters = self.replicas(&self.goal.voters);
         if voters == group.voters {
             return None;
@@ -246,16 +250,9 @@ impl ActionDriver<'_> {
         let done = ended(self.action, state, progress, self.observed.now_ms);
         let mut change = Change::default();
         change.put(Record::Action(done)).watch(RecordKey::Shard(self.shard.shard_id));
-        let check = match settled(self.records, self.shard, group) {
-            Some((shard, check)) => {
-                change.put(Record::Shard(shard));
-                check
-            }
-            None => None,
-        };
         let fails = if self.failure.is_some() { "fails: " } else { "" };
         let why = format!("action {}: {fails}{progress}", self.action.action_id);
-        Some(StageDecision::Take(Step::Catalog { change, why, check }))
+        Some(StageDecision::Take(record_members(self.records, self.shard, group, change, why)))
     }
 
     fn replicas(&self, nodes: &BTreeSet<u64>) -> BTreeSet<u64> {
@@ -288,10 +285,27 @@ impl ActionDriver<'_> {
     }
 }
 
-/// Returns the descriptor updated to the group's actual members and roles, with a check that any removals are
-/// committed. Returns `None` if the descriptor matches already.
+/// Returns a step that updates the descriptor to the group's members, if they differ.
 #[must_use]
-pub fn settled(records: &Records, shard: &Shard, group: &Group) -> Option<(Shard, Option<GroupCheck>)> {
+pub fn settle(records: &Records, shard: &Shard, group: &Group) -> Option<Step> {
+    (!group.is_joint && settled(records, shard, group).is_some()).then(|| {
+        let why = format!("shard {}: updates the catalog to match the Raft group", shard.shard_id);
+        record_members(records, shard, group, Change::default(), why)
+    })
+}
+
+/// Adds the group's members to a change. Nodes destroy the replicas that it drops, so the step always has the check
+/// that the group has committed these members.
+fn record_members(records: &Records, shard: &Shard, group: &Group, mut change: Change, why: String) -> Step {
+    if let Some(after) = settled(records, shard, group) {
+        change.put(Record::Shard(after));
+    }
+    let condition = GroupCondition::Members { voters: group.voters.clone(), learners: group.learners.clone() };
+    Step::Catalog { change, why, check: Some(GroupCheck::new(shard, group, condition)) }
+}
+
+/// Returns the descriptor updated to the group's members and roles, or `None` if it matches already.
+fn settled(records: &Records, shard: &Shard, group: &Group) -> Option<Shard> {
     let mut after = shard.clone();
     after.replicas.retain(|replica| group.names(replica.replica_id));
     for replica in &mut after.replicas {
@@ -307,15 +321,7 @@ pub fn settled(records: &Records, shard: &Shard, group: &Group) -> Option<(Shard
         return None;
     }
     after.epoch += 1;
-    let left = shard.replicas.iter().map(|replica| replica.replica_id).filter(|replica| !group.names(*replica));
-    let gone: BTreeSet<u64> = left.collect();
-    let check = (!gone.is_empty()).then_some(GroupCheck {
-        shard: shard.shard_id,
-        epoch: shard.epoch,
-        leader_node: group.leader_node,
-        condition: GroupCondition::Removed(gone),
-    });
-    Some((after, check))
+    Some(after)
 }
 
 fn catalog(change: &mut Change, action: &Action, what: &str) -> Step {

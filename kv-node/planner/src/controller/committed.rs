@@ -4,6 +4,8 @@
 //! replaced. It therefore only says when to try a step. A step that removes data takes a type of this module instead,
 //! which no status report converts into (ADR 0112).
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use kv_proto::pb::raft::v1::ReplicaStepResponse;
 
@@ -32,4 +34,13 @@ impl CommittedRange {
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
+}
+
+/// Returns whether the response to a report step shows a committed configuration with exactly these members.
+#[must_use]
+pub fn has_members(response: &ReplicaStepResponse, voters: &BTreeSet<u64>, learners: &BTreeSet<u64>) -> bool {
+    let is_same = |ids: &[u64], expected: &BTreeSet<u64>| ids.iter().copied().collect::<BTreeSet<_>>() == *expected;
+    response.leader.as_ref().is_some_and(|leader| {
+        !leader.joint && is_same(&leader.voter_replica_ids, voters) && is_same(&leader.learner_replica_ids, learners)
+    })
 }

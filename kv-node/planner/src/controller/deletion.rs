@@ -33,12 +33,7 @@ pub(super) fn next(records: &Records, observed: &Observed, deleted: &Keyspace) -
     };
     let etcd = Some(EtcdKeyspace { paused_until_ms: 0, ..etcd });
     change.put(Record::Keyspace(Keyspace { etcd, epoch: successor.epoch + 1, ..successor.clone() }));
-    let check = GroupCheck {
-        shard: shard.shard_id,
-        epoch: shard.epoch,
-        leader_node: group.leader_node,
-        condition: GroupCondition::Frozen,
-    };
+    let check = GroupCheck::new(shard, group, GroupCondition::Frozen);
     Some(Step::Catalog { change, why: format!("{why}, and opens keyspace {}", successor.name), check: Some(check) })
 }
 

@@ -33,6 +33,8 @@ pub struct Group {
     pub term: u64,
     /// The voters' replica ids; the union of both configurations during joint consensus.
     pub voters: BTreeSet<u64>,
+    /// Whether a change of voters is unfinished. Builds up to 0.1.1 do not report it.
+    pub is_joint: bool,
     /// The learners' replica ids.
     pub learners: BTreeSet<u64>,
     /// Last index of the leader's log.
@@ -180,6 +182,7 @@ impl Observed {
             leader: replica.replica_id,
             term: replica.term,
             voters: replica.voter_replica_ids.iter().copied().collect(),
+            is_joint: replica.joint,
             learners: replica.learner_replica_ids.iter().copied().collect(),
             last: replica.last_index,
             matched: replica.followers.iter().map(|lag| (lag.replica_id, lag.matched_index)).collect(),

@@ -196,11 +196,8 @@ impl ClusterState<'_> {
                     group.leader_node,
                     GroupStepKind::RemoveLearner { replica: *replica },
                 ));
-            } else if let Some((after, check)) = actions::settled(self.records, shard, group) {
-                let mut change = Change::default();
-                change.put(Record::Shard(after));
-                let why = format!("shard {}: updates the catalog to match the Raft group", shard.shard_id);
-                steps.push(Step::Catalog { change, why, check });
+            } else {
+                steps.extend(actions::settle(self.records, shard, group));
             }
         }
         steps

@@ -14,6 +14,7 @@
 //! - shard state: `leader SHARD node=N`, `damage SHARD node=N`, `stuck SHARD`, `whole SHARD` (has no split key),
 //!   `freeze SHARD` (as a crashed controller leaves it), `overtake SHARD` (raises its range epoch),
 //!   `remember SHARD` and `lag SHARD` (its leader reports the remembered state), `apply SHARD` (ends that lag),
+//!   `joint SHARD` (makes its learners voters in a joint configuration), `uniform SHARD` (leaves that),
 //!   `size SHARD bytes=N`, `load SHARD [leader=CORES] [follower=CORES] [wave=SECONDS]` (a node has 4 cores);
 //! - time: `pass SECONDS`, `unwatched SECONDS` (with no controller), `watch MINUTES` (prints balancing steps);
 //! - output: `show`, `actions`, `silences` (recorded downtime), `outlook` (the balance report).
@@ -259,6 +260,12 @@ impl goldenscript::Runner for World {
             "freeze" => {
                 let group = self.groups.get_mut(&id()?).ok_or("no group")?;
                 (group.frozen, group.range_epoch) = (true, group.range_epoch + 1);
+                Ok(String::new())
+            }
+            "joint" | "uniform" => {
+                let group = self.groups.get_mut(&id()?).ok_or("no group")?;
+                group.voters.append(&mut group.learners);
+                group.is_joint = name == "joint";
                 Ok(String::new())
             }
             "remember" => {

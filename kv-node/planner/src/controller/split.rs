@@ -13,7 +13,7 @@ use kv_node_catalog::records::{Record, RecordKey};
 use kv_proto::pb::admin::v1::{Action, ActionState, Shard};
 
 use super::observed::{Group, Observed};
-use super::step::{GroupStep, GroupStepKind, Step};
+use super::step::{GroupCheck, GroupCondition, GroupStep, GroupStepKind, Step};
 use crate::edits::merges::reshaped;
 use crate::edits::nodes::ended;
 
@@ -44,7 +44,10 @@ pub fn next(observed: &Observed, action: &Action, shard: &Shard) -> Option<Step>
 fn settle(observed: &Observed, action: &Action, shard: &Shard, group: &Group) -> Step {
     let mut change = Change::default();
     let mut parent = reshaped(shard, group.range_epoch, observed.now_ms);
-    let (state, progress) = if group.range_end == action.split_key {
+    let is_split = group.range_end == action.split_key;
+    let unsplit = GroupCondition::Unsplit { key: action.split_key.clone(), range_epoch: shard.range_epoch };
+    let check = (!is_split).then(|| GroupCheck::new(shard, group, unsplit));
+    let (state, progress) = if is_split {
         parent.end = action.split_key.clone();
         let shard_id = action.new_shard_id;
         let start = action.split_key.clone();
@@ -64,7 +67,7 @@ fn settle(observed: &Observed, action: &Action, shard: &Shard, group: &Group) ->
     };
     let why = format!("action {} on shard {}: {progress}", action.action_id, shard.shard_id);
     change.put(Record::Shard(parent)).put(Record::Action(ended(action, state, &progress, observed.now_ms)));
-    Step::Catalog { change, why, check: None }
+    Step::Catalog { change, why, check }
 }
 
 /// Returns a step that updates an action's progress text, if the text has changed.

@@ -7,6 +7,9 @@ use std::fmt;
 
 use bytes::Bytes;
 use kv_node_catalog::change::Change;
+use kv_proto::pb::admin::v1::Shard;
+
+use super::observed::Group;
 
 /// One conditional step.
 #[derive(Clone, Debug, PartialEq)]
@@ -97,11 +100,29 @@ pub struct GroupCheck {
     pub condition: GroupCondition,
 }
 
+impl GroupCheck {
+    pub(super) fn new(shard: &Shard, group: &Group, condition: GroupCondition) -> Self {
+        Self { shard: shard.shard_id, epoch: shard.epoch, leader_node: group.leader_node, condition }
+    }
+}
+
 /// The precondition of a [`GroupCheck`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupCondition {
-    /// These replicas are neither voters nor learners.
-    Removed(BTreeSet<u64>),
+    /// The group's configuration is not joint, and has exactly these voters and learners.
+    Members {
+        /// The voters' replica ids.
+        voters: BTreeSet<u64>,
+        /// The learners' replica ids.
+        learners: BTreeSet<u64>,
+    },
+    /// The group was not split at this key. The check itself fences the split.
+    Unsplit {
+        /// The encoded start key of the shard that the split would have created.
+        key: Bytes,
+        /// The range epoch that the split was planned from.
+        range_epoch: u64,
+    },
     /// The shard serves no more requests. The check itself freezes it.
     Frozen,
 }

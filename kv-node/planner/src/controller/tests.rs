@@ -15,6 +15,11 @@ fn a_move_resumes_from_every_intermediate_state() {
 }
 
 #[test]
+fn a_joint_configuration_is_not_a_finished_change_of_voters() {
+    run("a_joint_configuration");
+}
+
+#[test]
 fn a_drain_with_too_few_nodes_is_refused_unless_forced() {
     run("a_drain_with_too_few_nodes");
 }

@@ -194,13 +194,13 @@ impl World {
         for step in steps {
             let result = match &step {
                 Step::Catalog { change, check, .. } => {
-                    let names = |check: &GroupCheck| {
-                        let GroupCondition::Removed(gone) = &check.condition else { return false };
+                    let fails = |check: &GroupCheck| {
+                        let GroupCondition::Members { voters, learners } = &check.condition else { return false };
                         let group = self.groups.get(&check.shard);
-                        group.is_some_and(|group| gone.iter().any(|replica| group.names(*replica)))
+                        group.is_some_and(|group| group.is_joint || group.voters != *voters || group.learners != *learners)
                     };
-                    if check.as_ref().is_some_and(names) {
-                        Err("the group still names what leaves".to_owned())
+                    if check.as_ref().is_some_and(fails) {
+                        Err("the group has committed other members".to_owned())
                     } else {
                         self.apply(base, change)
                     }

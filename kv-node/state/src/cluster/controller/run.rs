@@ -17,7 +17,7 @@ use kv_node_base::time::now_ms;
 use kv_node_base::{log, stalls};
 use kv_node_catalog::current::CurrentCatalog;
 use kv_node_catalog::{Records, store, view};
-use kv_node_planner::controller::committed::CommittedRange;
+use kv_node_planner::controller::committed::{CommittedRange, has_members};
 use kv_node_planner::controller::downtime::DowntimeTracker;
 use kv_node_planner::controller::merge::{self, MergeBoundary};
 use kv_node_planner::controller::observed::{Observed, SharedObservation, Sizes};
@@ -462,13 +462,13 @@ impl Controller {
         };
         match &check.condition {
             GroupCondition::Frozen => ask(WireStep::Freeze(FreezeStep {})).await.map(drop),
-            GroupCondition::Removed(gone) => {
-                let leader = ask(WireStep::Report(ReportStep {})).await?.leader.unwrap_or_default();
-                let mut named = leader.voter_replica_ids.iter().chain(&leader.learner_replica_ids);
-                match named.find(|replica| gone.contains(replica)) {
-                    Some(replica) => Err(format!("replica {replica} is still in the group")),
-                    None => Ok(()),
-                }
+            GroupCondition::Members { voters, learners } => {
+                let is_met = has_members(&ask(WireStep::Report(ReportStep {})).await?, voters, learners);
+                if is_met { Ok(()) } else { Err("the group has committed other members".to_owned()) }
+            }
+            GroupCondition::Unsplit { key, range_epoch } => {
+                let give_up = GroupStepKind::GiveUpSplit { key: key.clone(), range_epoch: *range_epoch };
+                if ask(wire(&give_up)).await?.is_split { Err("the group was split".to_owned()) } else { Ok(()) }
             }
         }
     }
