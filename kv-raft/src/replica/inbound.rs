@@ -57,7 +57,11 @@ impl Inbound for Replica {
         self.stopping.clone()
     }
 
-    fn prepare_for_snapshot(self: Arc<Self>, vote: Vote, covered: Vec<LogId>) -> BoxFuture<'static, Result<(), String>> {
+    fn prepare_for_snapshot(
+        self: Arc<Self>,
+        vote: Vote,
+        covered: Vec<LogId>,
+    ) -> BoxFuture<'static, Result<(), String>> {
         async move { self.apply_committed_splits(vote, &covered).await }.boxed()
     }
 

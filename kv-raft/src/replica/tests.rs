@@ -384,11 +384,18 @@ async fn only_the_log_of_a_child_that_was_not_destroyed_commits_its_split() {
         let (log, data) = engines(folder.path());
         let ReplicaSpec { shard: parent, replica, range, retention, .. } = spec(3, 0);
         let child = ShardId(8);
-        let new =
-            |shard| NewReplica { shard, replica, range: range.clone(), range_epoch: 0, retention, counts_revisions: false };
+        let new = |shard| NewReplica {
+            shard,
+            replica,
+            range: range.clone(),
+            range_epoch: 0,
+            retention,
+            counts_revisions: false,
+        };
         data.create(new(parent)).unwrap();
         let split = AdminCommand::Split(Split { key: b"m".to_vec(), child: child.0, range_epoch: 0, leader: 1 });
-        let entry = Entry { log_id: log_id(1, 0), payload: EntryPayload::Normal(CommandBatch::admin(Timestamp(1), &split)) };
+        let entry =
+            Entry { log_id: log_id(1, 0), payload: EntryPayload::Normal(CommandBatch::admin(Timestamp(1), &split)) };
         let mut store = log.store(parent, replica).unwrap();
         append(&mut store, vec![entry]).await;
         log.store(child, replica).unwrap();

@@ -44,7 +44,8 @@ pub(crate) trait Inbound: Send + Sync + 'static {
     fn stopping(&self) -> CancellationToken;
 
     /// Applies the entries that must not be skipped by a snapshot, which covers the entries `covered`.
-    fn prepare_for_snapshot(self: Arc<Self>, vote: Vote, covered: Vec<LogId>) -> BoxFuture<'static, Result<(), String>>;
+    fn prepare_for_snapshot(self: Arc<Self>, vote: Vote, covered: Vec<LogId>)
+    -> BoxFuture<'static, Result<(), String>>;
 
     /// Allocates storage for an incoming snapshot. Blocking.
     fn begin_snapshot(&self, meta: SnapshotMeta) -> Result<SnapshotSink, String>;

@@ -11,4 +11,5 @@ mod handover;
 mod partition;
 mod quorum;
 mod refusals;
+mod reshaping;
 mod support;

@@ -6,7 +6,7 @@
 //! Not here: nodes (`nodes`), leader placement (`leaders`).
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv_proto::ids::SYSTEM_SHARD;
@@ -416,7 +416,18 @@ fn keyspaces(cluster: &ClusterState<'_>) -> Vec<Finding> {
         let name = crate::text::show(keyspace.name.as_bytes());
         let what = format!("keyspace {name} is still being {doing}");
         let found = finding(Severity::Note, "keyspace-unfinished", format!("keyspace {name}"), what);
-        Some(found.help("see its state", "kvctl keyspace list"))
+        let former_voters = keyspace.former_voters.iter().flat_map(|set| set.node_ids.iter().copied());
+        let is_awaited = |node: &u64| cluster.nodes.contains_key(node) && !cluster.is_alive(*node);
+        let awaited: Vec<u64> = former_voters.filter(is_awaited).collect::<BTreeSet<_>>().into_iter().collect();
+        let Some(first) = awaited.first() else { return Some(found.help("see its state", "kvctl keyspace list")) };
+        let names: Vec<String> = awaited.iter().map(|node| cluster.name(*node)).collect();
+        let what = format!(
+            "the name of the deleted keyspace {name} stays reserved, because {} may still serve it",
+            human::list(&names)
+        );
+        let found = finding(Severity::Warning, "keyspace-unfinished", format!("keyspace {name}"), what);
+        let remove = format!("kvctl node remove {first} --force not-drained");
+        Some(found.help("reconnect the nodes, or remove each that is permanently down", remove))
     });
     unfinished.collect()
 }

@@ -77,6 +77,15 @@ pub struct Machine {
     pub uptime_seconds: u64,
 }
 
+/// The catalog version of a node, which never goes back, and the shards of its running replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Reconciled {
+    /// The version of the node's catalog.
+    pub catalog_version: u64,
+    /// The shards that have a replica on the node.
+    pub shards: Vec<u64>,
+}
+
 /// CPU use in cores, averaged over one minute and over ten.
 pub type Cores = [f64; 2];
 
@@ -105,6 +114,12 @@ pub struct Observed {
     pub held_off: BTreeMap<u64, Duration>,
     /// Replicas that exist, as (shard, replica).
     pub held: BTreeSet<(u64, u64)>,
+    /// How far each responding node has followed the catalog.
+    pub reconciled: BTreeMap<u64, Reconciled>,
+    /// Nodes that an operator has declared lost in a forced recovery.
+    pub given_up: BTreeSet<u64>,
+    /// How long a leader may serve lease reads after its last contact with a majority, with a margin.
+    pub lease_ms: u64,
     /// Quarantined replicas, as (shard, replica).
     pub damaged: BTreeSet<(u64, u64)>,
     /// Groups that have a leader, by shard.
@@ -155,6 +170,9 @@ impl Observed {
             if status.may_lead {
                 observed.may_lead.insert(*node);
             }
+            let shards = status.replicas.iter().map(|replica| replica.shard_id).collect();
+            observed.reconciled.insert(*node, Reconciled { catalog_version: status.catalog_version, shards });
+            observed.given_up.extend(&status.given_up_node_ids);
             for replica in &status.replicas {
                 observed.add(*node, replica);
             }

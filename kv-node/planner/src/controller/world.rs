@@ -21,11 +21,13 @@ use super::committed::CommittedRange;
 use super::costs::Costs;
 use super::downtime::DowntimeTracker;
 use super::merge::{MergeBoundary, follow};
-use super::observed::{Group, Levels, Observed};
+use super::observed::{Group, Levels, Observed, Reconciled};
 use super::outlook::outlook;
 use super::plan::plan;
 use super::restarts::RestartTracker;
-use super::step::{AutoSplit, GroupCheck, GroupCondition, GroupStep, GroupStepKind, Merge, MergeKind, MergeParticipant, Step};
+use super::step::{
+    AutoSplit, GroupCheck, GroupCondition, GroupStep, GroupStepKind, Merge, MergeKind, MergeParticipant, Step,
+};
 use crate::edits::{bootstrap, levels, nodes, splits};
 
 const LAST_INDEX: u64 = 1000;
@@ -165,6 +167,7 @@ impl World {
         let held_off = self.restarts.note(&machines, Duration::from_secs(self.costs.seconds));
         let held = self.held.iter().filter(|(shard, replica)| self.is_up(self.node_of(*shard, *replica)));
         let led = self.groups.iter().filter(|(_, group)| self.is_up(group.leader_node));
+        let current = Reconciled { catalog_version: self.records.version, shards: Vec::new() };
         Observed {
             now_ms: 5 + self.costs.seconds * 1000,
             may_lead: alive.clone(),
@@ -178,6 +181,9 @@ impl World {
             costs: self.costs.of_replicas(),
             measured,
             levels: alive.iter().map(|node| (*node, self.levels_of(*node))).collect(),
+            reconciled: alive.iter().map(|node| (*node, current.clone())).collect(),
+            given_up: BTreeSet::new(),
+            lease_ms: 0,
             alive,
             held: held.copied().collect(),
             damaged: self.damaged.intersection(&self.held).copied().collect(),
@@ -197,7 +203,9 @@ impl World {
                     let fails = |check: &GroupCheck| {
                         let GroupCondition::Members { voters, learners } = &check.condition else { return false };
                         let group = self.groups.get(&check.shard);
-                        group.is_some_and(|group| group.is_joint || group.voters != *voters || group.learners != *learners)
+                        group.is_some_and(|group| {
+                            group.is_joint || group.voters != *voters || group.learners != *learners
+                        })
                     };
                     if check.as_ref().is_some_and(fails) {
                         Err("the group has committed other members".to_owned())

@@ -43,8 +43,11 @@ const LEADER_ZONES_MAX: usize = 16;
 /// The `what` of [`ServiceError::AlreadyExists`] if the existing keyspace matches the request.
 const IDENTICAL: &str = "keyspace with these settings";
 
-/// The `what` of [`ServiceError::AlreadyExists`] if the existing keyspace differs or is being deleted.
+/// The `what` of [`ServiceError::AlreadyExists`] if the existing keyspace differs.
 const OTHER: &str = "keyspace with other settings";
+
+/// The `what` of [`ServiceError::AlreadyExists`] if the deletion of the existing keyspace is unfinished.
+const DELETING: &str = "keyspace that is being deleted";
 
 /// Creates a keyspace, spreading its replicas and preferred leaders evenly over the `usable` nodes. If those are too
 /// few for all replicas but enough for a majority, the remaining replicas are assigned to unreachable nodes.
@@ -63,7 +66,13 @@ pub fn create(
         return Err(ServiceError::Invalid { violations });
     }
     if let Some(keyspace) = records.keyspaces.values().find(|keyspace| keyspace.name == request.name) {
-        let what = if matches_request(records, keyspace, request) { IDENTICAL } else { OTHER };
+        let what = if keyspace.state() == KeyspaceState::Deleting {
+            DELETING
+        } else if matches_request(records, keyspace, request) {
+            IDENTICAL
+        } else {
+            OTHER
+        };
         return Err(ServiceError::AlreadyExists { what: what.into(), name: request.name.clone() });
     }
     let id = if request.name == DEFAULT_NAME && !records.keyspaces.contains_key(&DEFAULT_KEYSPACE_ID) {
@@ -235,7 +244,6 @@ fn matches_request(records: &Records, keyspace: &Keyspace, request: &CreateKeysp
             .contains(&keyspace.retention_seconds)
         && (request.replicas == 0 || keyspace.replicas == request.replicas)
         && (has_default_ranges || has_same_ranges)
-        && keyspace.state() != KeyspaceState::Deleting
 }
 
 struct Plan<'a> {

@@ -20,7 +20,9 @@ use kv_node_catalog::{CatalogView, Records, ShardInfo};
 use kv_node_planner::edits::nodes;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
-use kv_proto::pb::admin::v1::{CheckShardResponse, ContentDigest, Node, Replica as ShardReplica, ReplicaRole, ReplicaStatus};
+use kv_proto::pb::admin::v1::{
+    CheckShardResponse, ContentDigest, Node, Replica as ShardReplica, ReplicaRole, ReplicaStatus,
+};
 use kv_proto::pb::raft::v1::peer_service_server::PeerService;
 use kv_proto::pb::raft::v1::replica_step_request::Step;
 use kv_proto::pb::raft::v1::{
@@ -337,13 +339,15 @@ impl PeerApi {
         // A child starts with the parent's replica ids. Once this one is gone, the child has committed a change.
         let is_voter_here = |child: &ShardId| {
             let is_own = |known: &ShardReplica| {
-                (known.replica_id, known.node_id, known.role()) == (parent.replica().0, self.shared.node().0, ReplicaRole::Voter)
+                (known.replica_id, known.node_id, known.role())
+                    == (parent.replica().0, self.shared.node().0, ReplicaRole::Voter)
             };
             self.shared.view.load().shard(*child).is_some_and(|info| info.descriptor.replicas.iter().any(is_own))
         };
         let until = Instant::now() + CHILD_TIMEOUT;
         loop {
-            let child = parent.unconfirmed_child().await.map_err(|error| membership(parent.shard(), error, not_leader))?;
+            let child =
+                parent.unconfirmed_child().await.map_err(|error| membership(parent.shard(), error, not_leader))?;
             let Some(child) = child.filter(|child| Some(*child) != next_child && is_voter_here(child)) else {
                 return Ok(());
             };
@@ -541,5 +545,27 @@ impl PeerService for PeerApi {
     ) -> Result<Response<ReplicaStepResponse>, Status> {
         // The step is cancelled if the caller disconnects. The controller then requests it again.
         Ok(Response::new(self.step(request.into_inner()).await?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::{Catalog, Shard};
+
+    use super::*;
+
+    #[test]
+    fn a_source_cedes_nothing_to_an_outdated_range_of_its_target() {
+        let shard = |shard_id, start: &'static str, end: &'static str| Shard {
+            shard_id,
+            start: start.into(),
+            end: end.into(),
+            range_epoch: 1,
+            ..Shard::default()
+        };
+        let shards = vec![shard(2, "a", "m"), shard(3, "m", "z")];
+        let view = CatalogView::new(Catalog { format: 1, version: 1, shards, ..Catalog::default() }).unwrap();
+        let source = view.shard(ShardId(3)).unwrap();
+        assert_eq!([0, 1, 2].map(|planned| check_merge_target(&view, source, planned).is_ok()), [false, true, true]);
     }
 }

@@ -377,14 +377,20 @@ impl Context {
         let request = DeleteKeyspaceRequest { name: name.to_owned() };
         let doing = format!("delete keyspace {shown}");
         let response = self.write(&doing, self.admin().delete_keyspace(request)).await?;
+        let mut state = "deleted";
         if let Some(keyspace) = &response.keyspace {
             self.if_stopped(Failure::interrupted("no longer waiting; the keyspace is being deleted"));
             // The deletion stands even if the wait times out.
-            let _ = tokio::time::timeout(self.global.timeout, self.await_erased(keyspace)).await;
+            if tokio::time::timeout(self.global.timeout, self.await_erased(keyspace)).await.is_err() {
+                state = state_name(KeyspaceState::Deleting);
+                self.output.warn(
+                    "the name stays reserved until the deletion has finished: kvctl doctor shows what it waits for",
+                );
+            }
         }
         let listing = KeyspaceListing { keyspace: response.keyspace, shards: 0 };
         self.output
-            .show(json!({ "keyspace": KeyspaceView::of(&listing) }), |_| format!("keyspace {shown} is deleted"))?;
+            .show(json!({ "keyspace": KeyspaceView::of(&listing) }), |_| format!("keyspace {shown} is {state}"))?;
         Ok(Exit::Ok)
     }
 }

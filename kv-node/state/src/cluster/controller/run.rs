@@ -90,6 +90,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most durable writes of a step: a change of voters commits two entries, behind one that is in flight.
 const STEP_WRITES: u32 = 3;
 
+/// The controller waits this many leases for the lease of a leader that it cannot reach.
+const LEASE_MARGIN_FACTOR: u128 = 2;
+
 const SNAPSHOT_PINNED: &str =
     "a snapshot is still pinned, perhaps by a finished export, backup or watch: try again later";
 
@@ -237,6 +240,8 @@ impl Controller {
         let config = live::apply(&self.config, records.cluster.as_ref().map_or(&[], |cluster| &cluster.settings));
         self.downtime.set_max(config.node_silence_max);
         observed.merge_after_ms = u64::try_from(config.merge_after.as_millis()).unwrap_or(u64::MAX);
+        observed.lease_ms =
+            u64::try_from(config.election_timeout_max.as_millis() * LEASE_MARGIN_FACTOR).unwrap_or(u64::MAX);
         let passed = std::mem::replace(&mut self.last_poll, Instant::now()).elapsed();
         observed.silent = self.downtime.note(&records, &observed.heard, passed);
         observed.held_off = self.restarts.note(&observed.machines, self.created.elapsed());
@@ -414,9 +419,8 @@ impl Controller {
                 self.step_timeout(),
             )
         };
-        let commit = |side: &MergeParticipant, wire: WireStep| {
-            ask(side, wire).map_ok(|response| CommittedRange::of(&response))
-        };
+        let commit =
+            |side: &MergeParticipant, wire: WireStep| ask(side, wire).map_ok(|response| CommittedRange::of(&response));
         let fence = |side: &MergeParticipant| commit(side, WireStep::Fence(FenceStep {}));
         let (frozen, target, refusal) = match step.kind {
             // The source comes first. No chunk can be ceded after its fence, and none absorbed after the target's.

@@ -104,7 +104,12 @@ mod tests {
 
     use super::*;
 
-    fn plan(view: &CatalogView, node: NodeId, held: &BTreeMap<ShardId, ReplicaId>, stored: &[ReplicaRecord]) -> Vec<HostStep> {
+    fn plan(
+        view: &CatalogView,
+        node: NodeId,
+        held: &BTreeMap<ShardId, ReplicaId>,
+        stored: &[ReplicaRecord],
+    ) -> Vec<HostStep> {
         super::plan(view, node, held, stored, &BTreeSet::new())
     }
 
@@ -224,7 +229,8 @@ mod tests {
 
     #[test]
     fn no_empty_replica_takes_the_place_of_a_child_whose_split_is_in_the_log() {
-        let steps = |child| super::plan(&view(&[(1, 1)], 2, false), NodeId(1), &BTreeMap::new(), &[], &[ShardId(child)].into());
+        let steps =
+            |child| super::plan(&view(&[(1, 1)], 2, false), NodeId(1), &BTreeMap::new(), &[], &[ShardId(child)].into());
         assert_eq!([steps(5).len(), steps(6).len()], [0, 1]);
     }
 
