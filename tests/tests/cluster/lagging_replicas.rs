@@ -104,7 +104,7 @@ async fn a_deleted_keyspace_keeps_its_name_while_a_majority_of_a_shard_is_unreac
     let endpoints = [cluster.node(1).address()];
     eventually("doctor to name the node", || async {
         let doctor = kvctl(&endpoints, &["doctor"]).await?.stdout;
-        ensure!(doctor.contains("keyspace-unfinished") && doctor.contains("node remove 3"), "{doctor}");
+        ensure!(doctor.contains("shop stays reserved, because node 3"), "{doctor}");
         Ok(())
     })
     .await?;
