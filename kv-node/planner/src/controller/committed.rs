@@ -36,6 +36,13 @@ impl CommittedRange {
     }
 }
 
+/// Returns whether the response to a report step shows that the group has reached this range epoch. Only a group that
+/// was recovered by force can be behind the catalog.
+#[must_use]
+pub fn has_range_epoch(response: &ReplicaStepResponse, range_epoch: u64) -> bool {
+    response.leader.as_ref().is_some_and(|leader| leader.range_epoch >= range_epoch)
+}
+
 /// Returns whether the response to a report step shows a committed configuration with exactly these members.
 #[must_use]
 pub fn has_members(response: &ReplicaStepResponse, voters: &BTreeSet<u64>, learners: &BTreeSet<u64>) -> bool {

@@ -47,14 +47,10 @@ pub fn next(records: &Records, observed: &Observed, action: &Action, target: &Sh
         return report(action, "waiting: one of the shards has no reachable leader");
     };
     let is_late = observed.now_ms.saturating_sub(action.started_ms) > TIMEOUT_MS;
-    if target_group.range_epoch < target.range_epoch || source_group.range_epoch < source.range_epoch {
+    let is_behind = target_group.range_epoch < target.range_epoch || source_group.range_epoch < source.range_epoch;
+    if is_behind && !source_group.frozen && !is_late {
         // That leader could take no step, and the source would stay frozen meanwhile.
-        let why = "the leader of one of the shards has not applied its last split or merge";
-        return if is_late {
-            Some(refused(action, why, observed.now_ms))
-        } else {
-            report(action, &format!("waiting: {why}"))
-        };
+        return report(action, "waiting: the leader of one of the shards has not applied its last split or merge");
     }
     // A merged shard has the later of both times, which would expire the other shard's keys early.
     let refusal = if target_group.is_ahead || source_group.is_ahead {

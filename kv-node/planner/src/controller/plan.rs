@@ -12,7 +12,7 @@ use kv_node_catalog::change::Change;
 use kv_node_catalog::records::{Record, Records, runs};
 use kv_node_catalog::view::is_member;
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::admin::v1::{Action, KeyspaceState, MergeShardsRequest, Node, NodeState, Shard};
+use kv_proto::pb::admin::v1::{Action, Keyspace, KeyspaceState, MergeShardsRequest, Node, NodeState, Shard};
 
 use super::cluster_state::ClusterState;
 use super::observed::{Group, Observed};
@@ -30,15 +30,19 @@ const ENDED_KEPT: usize = 100;
 const STARTUP_MS: u64 = 10_000;
 
 /// Whether nodes are about to make progress that only a poll reveals, and for which a caller or a repair waits: a node
-/// that has just joined starts, reachable nodes elect a new shard's leader or persist a pending feature level, or the
-/// shard of a replaced keyspace elects the leader that will freeze it.
+/// that has just joined starts, reachable nodes elect a new shard's leader or persist a pending feature level, or a
+/// keyspace is being deleted and does not wait for an unreachable node.
 pub fn awaits_nodes(records: &Records, observed: &Observed) -> bool {
     let members = || records.nodes.values().filter(|node| is_member(node));
     let has_answered = |node: &Node| observed.alive.contains(&node.node_id);
     let is_starting = |node: &Node| !has_answered(node) && observed.now_ms.abs_diff(node.joined_ms) < STARTUP_MS;
     let is_pending = records.cluster.as_ref().map(levels::of_cluster).is_some_and(|(level, next)| next > level);
+    let is_erased_soon = |keyspace: &Keyspace| {
+        let mut former_voters = keyspace.former_voters.iter().flat_map(|set| &set.node_ids);
+        keyspace.state() == KeyspaceState::Deleting && former_voters.all(|node| observed.alive.contains(node))
+    };
     members().any(is_starting)
-        || records.keyspaces.values().any(|keyspace| keyspace.state() == KeyspaceState::Deleting)
+        || records.keyspaces.values().any(is_erased_soon)
         || ((is_pending || records.shards.values().any(|shard| shard.creating)) && members().all(has_answered))
 }
 

@@ -62,7 +62,9 @@ fn settle(observed: &Observed, action: &Action, shard: &Shard, group: &Group) ->
     } else {
         (
             ActionState::Failed,
-            "aborted: transactions over several shards did not finish, or the shard had no leader".to_owned(),
+            "aborted: transactions over several shards did not finish, the shard had no leader, or the child of its \
+             previous split had no majority"
+                .to_owned(),
         )
     };
     let why = format!("action {} on shard {}: {progress}", action.action_id, shard.shard_id);

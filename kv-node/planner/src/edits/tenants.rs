@@ -11,6 +11,7 @@ use kv_node_catalog::records::{Record, RecordKey, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::KEPT_TENANT_KEYS;
 use kv_proto::pb::access::v1::{RecordTenantKeyUseRequest, SaveTenantRequest, Tenant};
+use kv_proto::pb::admin::v1::{Keyspace, KeyspaceState};
 
 use super::levels;
 use super::named_records::{check_name, exists, missing, next_id, ready};
@@ -135,14 +136,16 @@ pub fn delete(records: &Records, name: &str) -> Result<(Change, bool), ServiceEr
     let erased = deleted_by_name(records, name).filter(|tenant| tenant.is_erased);
     let tenant = by_name(records, name).or_else(|missing| erased.ok_or(missing))?;
     check_keys_can_be_kept(tenant, level)?;
-    let own: Vec<&str> = records
-        .keyspaces
-        .values()
-        .filter(|keyspace| keyspace.tenant_id == tenant.tenant_id)
-        .map(|keyspace| keyspace.name.as_str())
-        .collect();
+    let own: Vec<&Keyspace> =
+        records.keyspaces.values().filter(|keyspace| keyspace.tenant_id == tenant.tenant_id).collect();
     if !own.is_empty() {
-        return Err(refused(format!("the tenant still has keyspaces: {}; delete them first", own.join(", "))));
+        let remedy = if own.iter().all(|keyspace| keyspace.state() == KeyspaceState::Deleting) {
+            "wait until their deletion has finished (`kvctl doctor` shows what it waits for)"
+        } else {
+            "delete them first"
+        };
+        let names: Vec<&str> = own.iter().map(|keyspace| keyspace.name.as_str()).collect();
+        return Err(refused(format!("the tenant still has keyspaces: {}; {remedy}", names.join(", "))));
     }
     let mut change = Change::default();
     if tenant.has_keys() {

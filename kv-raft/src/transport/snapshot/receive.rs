@@ -187,7 +187,8 @@ async fn begin(
     let beginning = Arc::clone(&replica);
     let its_meta = meta.clone();
     let begun = async {
-        Arc::clone(&beginning).prepare_for_snapshot(vote, covered).await?;
+        let prepared = tokio::time::timeout(STALL_TIMEOUT, Arc::clone(&beginning).prepare_for_snapshot(vote, covered));
+        prepared.await.map_err(|_| "the replica is still applying a split".to_owned())??;
         spawn_blocking(move || beginning.begin_snapshot(its_meta)).await.map_err(|e| e.to_string())?
     };
     let received = match begun.await {

@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryFutureExt as _, stream};
 use kv_node_base::config::{Config, live};
+use kv_node_base::refusals::refused;
 use kv_node_base::time::now_ms;
 use kv_node_base::{log, stalls};
 use kv_node_catalog::current::CurrentCatalog;
 use kv_node_catalog::{Records, store, view};
-use kv_node_planner::controller::committed::{CommittedRange, has_members};
+use kv_node_planner::controller::committed::{CommittedRange, has_members, has_range_epoch};
 use kv_node_planner::controller::downtime::DowntimeTracker;
 use kv_node_planner::controller::merge::{self, MergeBoundary};
 use kv_node_planner::controller::observed::{Observed, SharedObservation, Sizes};
@@ -402,7 +403,7 @@ impl Controller {
         let source = source?;
         match self.boundary(step, source).await {
             Ok(boundary) => Some(merge::follow(action, [target, source], &boundary, now_ms())),
-            // The source resumed with all its keys, or was never frozen.
+            // No keys have moved.
             Err(ServiceError::Refused { why, .. }) => Some(merge::refused(action, &why, now_ms())),
             Err(error) => {
                 log::info!(shard = target.shard_id, giver = source.shard_id, %error, "merge step failed; the next round retries");
@@ -423,8 +424,18 @@ impl Controller {
             |side: &MergeParticipant, wire: WireStep| ask(side, wire).map_ok(|response| CommittedRange::of(&response));
         let fence = |side: &MergeParticipant| commit(side, WireStep::Fence(FenceStep {}));
         let (frozen, target, refusal) = match step.kind {
-            // The source comes first. No chunk can be ceded after its fence, and none absorbed after the target's.
-            MergeKind::Resolve { refusal } => (fence(&step.source).await?, fence(&step.target).await?, refusal),
+            MergeKind::Resolve { refusal } => {
+                // A target that has lost a split ends where the source ends, without having its keys.
+                if !has_range_epoch(&ask(&step.target, WireStep::Report(ReportStep {})).await?, step.target.range_epoch)
+                {
+                    return Err(refused(format!(
+                        "shard {} has lost a split or merge in a forced recovery",
+                        step.target.shard
+                    )));
+                }
+                // The source comes first. No chunk can be ceded after its fence, and none absorbed after the target's.
+                (fence(&step.source).await?, fence(&step.target).await?, refusal)
+            }
             MergeKind::MoveChunk { is_hashed } => {
                 let cede = CedeStep {
                     range_epoch: step.source.range_epoch,
