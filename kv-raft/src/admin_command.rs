@@ -127,7 +127,7 @@ pub struct MergePiece {
     pub sessions: Vec<(u128, Vec<u8>)>,
     /// The source shard's session clock.
     pub session_time: u64,
-    /// The source shard's last commit timestamp.
+    /// The source shard's last commit before the freeze, or a later timestamp.
     pub last_commit: u64,
     /// The source shard's oldest readable timestamp.
     pub safepoint: u64,

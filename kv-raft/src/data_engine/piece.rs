@@ -85,6 +85,8 @@ impl DataEngine {
         let session =
             |(key, row): (Vec<u8>, Vec<u8>)| Some((u128::from_be_bytes(key.as_slice().try_into().ok()?), row));
         let sessions: Option<Vec<_>> = sessions.into_iter().map(session).collect();
+        // Watchers stop at the freeze, and the target accepts no position before the piece's last commit.
+        let last_commit = progress.frozen_at.unwrap_or(progress.last_commit);
         Ok(Some(MergePiece {
             range_epoch,
             start: progress.range.start().to_vec(),
@@ -93,8 +95,8 @@ impl DataEngine {
             history,
             sessions: sessions.ok_or_else(|| damaged("session's key"))?,
             session_time: progress.session_clock.now().0,
-            last_commit: progress.last_commit.0,
-            safepoint: progress.safepoint.0,
+            last_commit: last_commit.0,
+            safepoint: progress.safepoint.min(last_commit).0,
             pins: progress.pins.rows().into_iter().map(|cut| (cut.at, cut.until)).collect(),
         }))
     }

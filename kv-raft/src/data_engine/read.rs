@@ -178,6 +178,12 @@ impl ReadView {
         &self.progress.range
     }
 
+    /// Returns whether the replica held all of these keys, and was not frozen, when the view was taken.
+    #[must_use]
+    pub fn serves(&self, keys: &KeyRange) -> bool {
+        !self.progress.frozen && self.progress.range.covers(keys)
+    }
+
     /// Returns the latest version of a key.
     pub fn get(&self, key: &[u8]) -> Result<Option<Versioned>, DataError> {
         Ok(self.latest_row(key, ReadTier::All)?.flatten().filter(|row| self.is_alive(row)))

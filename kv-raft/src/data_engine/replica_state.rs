@@ -86,6 +86,9 @@ pub(crate) struct Progress {
     pub(crate) range_epoch: u64,
     /// Whether the shard has stopped serving because a merge is moving its keys.
     pub(crate) frozen: bool,
+    /// In a frozen shard, the last commit before the freeze, unless an older build has dropped it. Transaction steps
+    /// still advance `last_commit`, but change no key.
+    pub(crate) frozen_at: Option<Timestamp>,
     pub(crate) split_origin: Option<SplitOrigin>,
     /// The last split of this shard that took effect, unless an older build applied it. No entry's effect depends on it.
     pub(crate) last_split: Option<SplitEntry>,
@@ -124,11 +127,18 @@ impl Progress {
         self.split_origin.is_some() && self.applied == Some(BIRTH)
     }
 
+    /// Returns the latest position that a watcher may have. It stands still while the shard is frozen, because the
+    /// shard that takes over the keys may commit at any timestamp after the freeze.
+    pub(crate) fn watch_position(&self) -> Timestamp {
+        if self.frozen { self.frozen_at.unwrap_or(self.last_change) } else { self.last_commit }
+    }
+
     pub(crate) fn applied_row(&self) -> AppliedRow {
         AppliedRow {
             applied: self.applied.map(LogIdRow::from),
             last_commit: self.last_commit.0,
             last_change: Some(self.last_change.0),
+            frozen_at: self.frozen_at.map(|frozen_at| frozen_at.0),
             safepoint: self.safepoint.0,
             session_time: self.session_clock.now().0,
             session_stamp: self.session_clock.last_stamp(),
@@ -228,6 +238,7 @@ impl LocalReplicaState {
             range,
             range_epoch: record.range_epoch,
             frozen: record.frozen,
+            frozen_at: applied.frozen_at.map(Timestamp),
             split_origin: record.split_origin.map(SplitOrigin::from),
             last_split: record.last_split.map(SplitEntry::from),
             applied: applied.applied.map(LogId::from),

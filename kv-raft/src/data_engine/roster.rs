@@ -59,6 +59,7 @@ impl DataEngine {
             range,
             range_epoch,
             frozen: false,
+            frozen_at: None,
             split_origin: None,
             last_split: None,
             applied: None,

@@ -359,7 +359,7 @@ impl Core {
         let quarantined = changed.quarantined;
         let first_expiry = changed.first_expiry;
         let leased = std::mem::take(&mut changed.leased);
-        let last_commit = progress.last_commit;
+        let watch_position = progress.watch_position();
         let (revisions, mut deleted_ranges) = etcd.map(EtcdWriter::into_results).unwrap_or_default();
         let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends, commits_staged, revisions));
         replica_state.raise_floor(progress.safepoint);
@@ -376,7 +376,7 @@ impl Core {
         if values.has_omitted() || !deleted_ranges.is_empty() {
             replica_state.change_buffer.restart(&replica_state.progress());
         } else if let Some(noted) = followed {
-            replica_state.change_buffer.push(noted, last_commit);
+            replica_state.change_buffer.push(noted, watch_position);
         }
         self.transactions.release()?;
         self.engine.record_copies(&replica_state, copies);

@@ -6,7 +6,7 @@
 //! resumes with all its keys.
 //!
 //! Invariants: at most one shard serves a key; the target inherits the source's client sessions and commits after the
-//! source's last commit; pinned snapshots stay readable.
+//! source's last commit before the freeze, which no watcher of the source passes; pinned snapshots stay readable.
 //!
 //! Not here: proposing these entries (`replica::merge`); reading a piece (`data_engine::piece`).
 
@@ -34,6 +34,7 @@ impl Core {
     pub(super) fn freeze(&self, progress: &mut Progress, range_epoch: u64) {
         if progress.range_epoch == range_epoch && self.is_at_rest(progress) {
             (progress.frozen, progress.range_epoch) = (true, range_epoch + 1);
+            progress.frozen_at = Some(progress.last_commit);
         }
     }
 
@@ -42,6 +43,7 @@ impl Core {
         let is_due = progress.range_epoch == range_epoch && progress.frozen && start >= &progress.range.start()[..];
         if let Some(left) = left.filter(|_| is_due) {
             (progress.frozen, progress.range_epoch) = (false, range_epoch + 1);
+            progress.frozen_at = None;
             progress.areas = progress.areas.part(&left);
             progress.range = left;
         }

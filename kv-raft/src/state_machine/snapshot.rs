@@ -219,6 +219,7 @@ fn announced(
         range,
         range_epoch: summary.range_epoch,
         frozen: summary.frozen,
+        frozen_at: state.frozen_at.map(Timestamp),
         split_origin: before.split_origin,
         last_split: summary.last_split.map(SplitEntry::from),
         applied,

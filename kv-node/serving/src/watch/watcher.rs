@@ -366,7 +366,8 @@ impl Watcher {
             {
                 read = settled;
             }
-            if !read.range().covers(&range) {
+            // The shard may have been frozen during the read. Its timestamps then do not bind the keys' next shard.
+            if !read.serves(&range) {
                 return Err(unavailable("its shards are changing"));
             }
             if after == Timestamp(0) || self.is_unchanged_key(&read).await {

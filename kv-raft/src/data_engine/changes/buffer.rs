@@ -195,7 +195,7 @@ struct BufferState {
 impl BufferState {
     fn new(space: &Arc<ChangeBufferBudget>, progress: &Progress) -> Self {
         space.buffers.fetch_add(1, Ordering::Relaxed);
-        let since = progress.last_commit;
+        let since = progress.watch_position();
         let range = progress.range.clone();
         let chunks = VecDeque::new();
         let taken = Vec::new();
@@ -340,7 +340,7 @@ impl ChangeBuffer {
             self.begin(space, progress);
         }
         if let Some(state) = self.state.lock().as_mut() {
-            (state.range, state.reached) = (progress.range.clone(), progress.last_commit);
+            (state.range, state.reached) = (progress.range.clone(), progress.watch_position());
             state.taken.extend(taken.map(|(keys, from)| MergedRange { keys, from, at: progress.last_commit }));
         }
         self.news.send_modify(|news| *news += 1);

@@ -111,6 +111,7 @@ impl From<&AppliedRow> for rows::AppliedRow {
             idle_periods: [].into(),
             revisions: None,
             last_change: None,
+            frozen_at: None,
         }
     }
 }

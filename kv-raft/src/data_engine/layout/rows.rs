@@ -385,6 +385,9 @@ pub(crate) struct AppliedRow {
     /// The last commit that changed a key. Older builds drop the field.
     #[prost(uint64, optional, tag = "11")]
     pub(crate) last_change: Option<u64>,
+    /// In a frozen shard, the last commit before the freeze. Older builds drop the field.
+    #[prost(uint64, optional, tag = "12")]
+    pub(crate) frozen_at: Option<u64>,
 }
 
 /// A pinned snapshot: `at` stays readable until `until`.

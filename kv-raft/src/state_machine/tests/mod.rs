@@ -26,6 +26,7 @@ mod merge;
 mod merged_journal;
 mod split;
 mod feed;
+mod frozen_feed;
 
 use std::io;
 use std::path::Path;

@@ -35,7 +35,7 @@ impl ChangeSubscription {
         self.shard
     }
 
-    /// Returns the position of the last applied command.
+    /// Returns the position of the last applied command, or in a frozen shard that of the last one before the freeze.
     #[must_use]
     pub fn reached(&self) -> Timestamp {
         self.change_buffer.state.lock().as_ref().map_or(Timestamp(0), |state| state.reached)
