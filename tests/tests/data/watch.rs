@@ -7,6 +7,8 @@ mod after_timestamp;
 
 mod long_waits;
 
+mod moved_keys;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

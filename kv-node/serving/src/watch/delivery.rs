@@ -8,9 +8,10 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use kv_node_base::refusals::refused;
+use kv_node_base::refusals::{not_ready, refused};
 use kv_node_state::disk_reads::ReadPlan;
 use kv_node_state::errors::internal;
 use kv_node_state::security::tenants::cipher::TenantCipher;
@@ -23,6 +24,7 @@ use kv_proto::limits::VALUE_BYTES_MAX;
 use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::{KeyChange, KeyValue, WatchChanges};
 use kv_proto::positions::position;
+use kv_proto::timestamp::Timestamp;
 use kv_raft::command::{Lifetime, Versioned};
 use kv_raft::data_engine::{Change, DataError, ReadView};
 use tokio::sync::MutexGuard;
@@ -43,6 +45,20 @@ const LOOKUP_BYTES_MAX: usize = MESSAGE_BYTES + VALUE_BYTES_MAX;
 /// The previous values that a batch holds at once: a lookup, and the messages that are built, queued and being sent.
 const PREVIOUS_BYTES_MAX: usize = LOOKUP_BYTES_MAX + (UNSENT + 2) * MESSAGE_BYTES;
 
+/// The previous value of each of some changes, or `None` for a new key.
+type PreviousValues = Vec<Option<Versioned>>;
+
+/// How much of a batch was sent.
+pub(super) enum Delivery {
+    /// All changes, and the batch's position.
+    Complete,
+    /// The replica no longer serves the keys, so their new replica must supply the remaining previous values.
+    Interrupted {
+        /// The position of the last command that was sent, if any.
+        sent: Option<Timestamp>,
+    },
+}
+
 impl Watcher {
     /// Reads single values from disk. Returns `None` if the read panicked or the node is stopping.
     pub(super) async fn look_up<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
@@ -56,19 +72,22 @@ impl Watcher {
         self.options.takes(change) && keys::decode(self.space.layout, &change.key).is_some_and(takes)
     }
 
-    /// Sends changes, which `turn` covers, and the new position. Previous values are read from `history`.
+    /// Sends changes, which `turn` covers, and the new position. Previous values are read from `history`. Fails with a
+    /// retryable error if the keys leave that replica in the middle of a command, which the client then discards.
     pub(super) async fn send_batch(
         &self,
         range: &KeyRange,
         ChangeBatch { changes, reached }: ChangeBatch,
         history: Option<ReadView>,
         mut turn: Turn,
-    ) -> Result<(), ServiceError> {
+    ) -> Result<Delivery, ServiceError> {
         let cipher = self.cipher()?;
         let mut left: VecDeque<Change> = changes.into_iter().filter(|change| self.options.takes(change)).collect();
         let mut message = WatchChanges { changes: Vec::with_capacity(left.len()), ..WatchChanges::default() };
         let mut bytes = 0;
         let mut last = None;
+        let mut sent = None;
+        let mut is_within_command = false;
         let mut first = match &history {
             Some(history) if !left.is_empty() => Some(self.reserve_replaced(history, &left, &mut turn).await?),
             _ => None,
@@ -78,13 +97,21 @@ impl Watcher {
             let before = match (first.take(), &history) {
                 (Some(first), _) => first,
                 (None, Some(history)) => replaced(history, &left, self).await?,
-                (None, None) => vec![None; left.len()],
+                (None, None) => Some(vec![None; left.len()]),
+            };
+            let Some(before) = before else {
+                if is_within_command {
+                    return Err(not_ready("the watched keys moved in the middle of a large commit", Duration::ZERO));
+                }
+                return Ok(Delivery::Interrupted { sent });
             };
             for (change, before) in left.drain(..before.len()).zip(before) {
                 let own = change.bytes() + before.as_ref().map_or(0, |before| before.value.len());
                 if bytes > 0 && bytes + own > MESSAGE_BYTES {
                     message.goes_on = last == Some(change.position);
-                    message.position = last.filter(|_| !message.goes_on).map(|last| position(range, last));
+                    is_within_command = message.goes_on;
+                    sent = last.filter(|_| !is_within_command);
+                    message.position = sent.map(|sent| position(range, sent));
                     self.send(Response::Changes(std::mem::take(&mut message)), None).await;
                     bytes = 0;
                 }
@@ -96,24 +123,24 @@ impl Watcher {
         message.position = Some(position(range, reached));
         message.timestamp = self.feeds.shared.response_timestamp(reached);
         self.send(Response::Changes(message), Some(turn)).await;
-        Ok(())
+        Ok(Delivery::Complete)
     }
 
-    /// Reads the previous values of the first changes, and adds the memory for all previous values to `turn`.
+    /// Like [`replaced`], and adds the memory for all previous values to `turn`.
     async fn reserve_replaced(
         &self,
         history: &ReadView,
         changes: &VecDeque<Change>,
         turn: &mut Turn,
-    ) -> Result<Vec<Option<Versioned>>, ServiceError> {
+    ) -> Result<Option<PreviousValues>, ServiceError> {
         let changes_bytes = turn.charge.bytes();
         loop {
-            let first = replaced(history, changes, self).await?;
+            let Some(first) = replaced(history, changes, self).await? else { return Ok(None) };
             let first_bytes: usize = first.iter().flatten().map(|before| before.value.len()).sum();
             let later_bytes = (changes.len() - first.len()).saturating_mul(VALUE_BYTES_MAX);
             let bytes = changes_bytes + first_bytes.saturating_add(later_bytes).min(PREVIOUS_BYTES_MAX);
             if turn.charge.try_overdraw(bytes) {
-                return Ok(first);
+                return Ok(Some(first));
             }
             drop(first);
             turn.reserve(bytes).await;
@@ -198,16 +225,18 @@ impl Watcher {
     }
 }
 
-/// Reads the previous values of the first changes, as many as fit in a message.
+/// Reads the previous values of the first changes, as many as fit in a message. Returns `None` if the replica no longer
+/// serves their keys.
 async fn replaced(
     history: &ReadView,
     changes: &VecDeque<Change>,
     watcher: &Watcher,
-) -> Result<Vec<Option<Versioned>>, ServiceError> {
+) -> Result<Option<PreviousValues>, ServiceError> {
     let (history, _cancel_on_drop) = history.clone().cancellable();
     let changes = changes.iter().take(LOOKUP_BATCH_MAX).cloned().collect::<Vec<_>>();
     match watcher.look_up(move || history.replaced(&changes, MESSAGE_BYTES)).await {
-        Some(Ok(before)) => Ok(before),
+        Some(Ok(before)) => Ok(Some(before)),
+        Some(Err(DataError::RangeChanged)) => Ok(None),
         Some(Err(DataError::TooOld { oldest, .. })) => Err(ServiceError::PositionCollected { since: oldest.0 }),
         Some(Err(error)) => Err(internal(&error.to_string(), Outcome::NotApplied)),
         None => Err(internal("reading previous values panicked, or the node is stopping", Outcome::NotApplied)),

@@ -27,6 +27,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Streaming;
 
+use super::delivery::Delivery;
 use super::feed::{ChangeBatch, Feed, PAGE_BYTES, Subscription};
 use super::outbox::{Lane, Turn};
 use super::relay_memory::RelayMemory;
@@ -202,7 +203,7 @@ impl LocalPart<'_> {
     }
 
     /// Sends a batch if it contains changes or advances the reported position. Returns false if previous values are
-    /// needed and the replica is gone, so that another node takes over.
+    /// needed and the replica is gone or no longer serves the keys, so that the part is reopened.
     async fn send(&mut self, batch: ChangeBatch, turn: Turn) -> Result<bool, ServiceError> {
         // Progress counts as new, so that the client can resume from here even if no change follows for long.
         if batch.changes.is_empty() && batch.reached <= self.reported {
@@ -213,10 +214,19 @@ impl LocalPart<'_> {
         if needs_history && history.is_none() {
             return Ok(false);
         }
-        self.position = self.position.max(batch.reached);
-        self.reported = self.position;
-        self.watcher.send_batch(&self.range, batch, history, turn).await?;
-        Ok(true)
+        let reached = batch.reached;
+        match self.watcher.send_batch(&self.range, batch, history, turn).await? {
+            Delivery::Complete => {
+                self.position = self.position.max(reached);
+                self.reported = self.position;
+                Ok(true)
+            }
+            Delivery::Interrupted { sent } => {
+                self.position = sent.unwrap_or(self.position);
+                tokio::time::sleep(REOPEN_BACKOFF).await;
+                Ok(false)
+            }
+        }
     }
 }
 

@@ -70,7 +70,8 @@ impl ReadView {
     }
 
     /// Returns the previous version of each changed key, or `None` if it was absent. Stops after about `bytes_max`.
-    /// Fails with [`DataError::TooOld`] if a version is no longer available. Blocking.
+    /// Fails with [`DataError::TooOld`] if a version is no longer available, and with [`DataError::RangeChanged`] if
+    /// another replica must be asked. Blocking.
     pub fn replaced(&self, changes: &[Change], bytes_max: usize) -> Result<Vec<Option<Versioned>>, DataError> {
         let snapshot = self.snapshot()?;
         let mut replaced = Vec::new();
@@ -88,6 +89,10 @@ impl ReadView {
     }
 
     fn replaced_by(&self, snapshot: &Snapshot<'_>, change: &Change) -> Result<Option<Versioned>, DataError> {
+        // A replica that has given up the key, or was recreated since the change, would report the key as new.
+        if !self.range().contains(&change.key) || change.position > self.last_commit() {
+            return Err(DataError::RangeChanged);
+        }
         // A put ends the previous version at its own commit. A delete ends the last version.
         let written = change.version.as_ref().map(|version| version.commit);
         let rows = self.history_until(snapshot, &change.key, written.unwrap_or(change.position))?;

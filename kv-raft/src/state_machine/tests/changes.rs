@@ -191,6 +191,35 @@ async fn previous_values_are_returned_or_reported_as_too_old() {
     assert!(replaced(&changes[2..3]).is_ok());
 }
 
+#[tokio::test]
+async fn a_replica_refuses_to_look_up_previous_values_that_it_does_not_hold() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut whole) = replica(dir.path(), HOUR);
+    let follower = engine.follow(SHARD).unwrap();
+    let writes = batch(2, Timestamp::from_millis(1000), &[put(b"k7", b"old"), put(b"k7", b"new")]);
+    apply(&mut whole, &[membership(1, &[1, 2, 3]), writes]).await;
+    let changes = follower.after(Timestamp(0), None, usize::MAX).unwrap().changes;
+    let previous = |shard| {
+        let replaced = engine.view(shard).unwrap().replaced(&changes[1..], usize::MAX);
+        replaced.map(|mut replaced| replaced.pop().unwrap().map(|before| before.value))
+    };
+    let held = Ok(Some(Bytes::from("old")));
+    let refused = Err(DataError::RangeChanged);
+
+    apply(&mut whole, &[super::split::split(3, KEY, 0)]).await;
+    assert_eq!((&previous(SHARD), &previous(CHILD)), (&refused, &held), "after a split");
+    let mut halves = halves(&engine, whole);
+    join(&engine, &mut halves, [4, 1], [1, 1]).await;
+    assert_eq!((&previous(SHARD), &previous(CHILD)), (&held, &refused), "after a merge");
+    apply(&mut halves[1], &[order(2, &AdminCommand::Thaw { range_epoch: 2, start: b"k8".to_vec() })]).await;
+    assert_eq!(previous(CHILD), refused, "after a thaw");
+    drop(halves);
+    engine.destroy(SHARD).unwrap();
+    engine.destroy(CHILD).unwrap();
+    engine.create(new_replica(SHARD, 4, HOUR)).unwrap();
+    assert_eq!(previous(SHARD), refused, "in a new replica that is still empty");
+}
+
 /// Whoever leads knows what lives by a lease, and nothing that does not any more.
 #[tokio::test]
 async fn a_deleted_or_overwritten_key_is_detached_from_its_lease() {
