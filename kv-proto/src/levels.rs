@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 25;
+pub const NEWEST: u32 = 26;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -154,6 +154,9 @@ pub const ETCD_KEY_INDEX: u32 = 25;
 /// One etcd request may delete any number of keys.
 pub const ETCD_LARGE_DELETIONS: u32 = 25;
 
+/// A merge carries the buffered changes of its keys over, so that watches resume without retention.
+pub const MERGED_CHANGE_BUFFERS: u32 = 26;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -175,7 +178,7 @@ const _: () = assert!(CALLER_RATE_LIMITS <= NEWEST && ALERT_WEBHOOK <= NEWEST &&
 const _: () = assert!(AUDIT_TRAILS <= NEWEST);
 const _: () = assert!(HISTORY <= NEWEST && QUERY_STATS <= NEWEST && TRANSIENT_REDIS_REFUSALS <= NEWEST);
 const _: () = assert!(BLOB_FILES <= NEWEST && RANGE_TOMBSTONES <= NEWEST && INGESTION <= NEWEST && PATCHES <= NEWEST);
-const _: () = assert!(REDIS_KEYSPACES <= NEWEST && SNAPSHOT_RELEASE <= NEWEST);
+const _: () = assert!(REDIS_KEYSPACES <= NEWEST && SNAPSHOT_RELEASE <= NEWEST && MERGED_CHANGE_BUFFERS <= NEWEST);
 
 impl crate::pb::access::v1::ListTenantsResponse {
     /// Returns whether the cluster keeps the encryption keys of a tenant that is deleted. A node of an earlier release

@@ -69,6 +69,9 @@ pub enum AdminCommand {
     /// As [`AdminCommand::AbsorbWithJournal`], with the holder of each of the piece's pins. From feature level
     /// [`kv_proto::levels::SNAPSHOT_RELEASE`] on.
     AbsorbWithHolders(MergePiece, PieceJournal, Vec<PinHolder>),
+    /// As [`AdminCommand::AbsorbWithHolders`], with the buffered changes of the keys. From feature level
+    /// [`kv_proto::levels::MERGED_CHANGE_BUFFERS`] on.
+    AbsorbWithChanges(MergePiece, PieceJournal, Vec<PinHolder>, PieceChanges),
 }
 
 /// Identifies the pins of a snapshot and of its renewals in all shards.
@@ -144,6 +147,45 @@ pub struct PieceJournal {
     pub entries: Vec<(u64, Vec<u8>)>,
 }
 
+/// The changes of the keys of a [`MergePiece`] from the source's change buffer. They go to the target's change buffer,
+/// and are not stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PieceChanges {
+    /// Divides the piece into spans, in key order: the start key of each, and the position after which `changes` holds
+    /// every change of its keys. Spans differ if the source has recently absorbed other shards.
+    pub complete_after: Vec<(Vec<u8>, u64)>,
+    /// The changes, oldest first.
+    pub changes: Vec<CarriedChange>,
+}
+
+/// A change of one key in [`PieceChanges`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CarriedChange {
+    /// The command's position in the source shard.
+    pub position: u64,
+    /// The encoded key.
+    pub key: Vec<u8>,
+    /// The put or the deletion.
+    pub effect: CarriedEffect,
+}
+
+/// What a [`CarriedChange`] did to its key.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum CarriedEffect {
+    /// The new version, in the storage format.
+    Written(Vec<u8>),
+    /// The commit timestamp of the deletion.
+    Deleted(u64),
+}
+
+impl PieceChanges {
+    /// Encodes the changes for the target shard's leader, to be appended to the encoded holders.
+    #[must_use]
+    pub fn to_bytes(&self) -> Bytes {
+        bincode::encode_to_vec(self, bincode_config()).expect("encoding into a Vec cannot fail").into()
+    }
+}
+
 impl MergePiece {
     /// Encodes the piece for the target shard's leader. The encoded journal may be appended.
     #[must_use]
@@ -175,12 +217,20 @@ impl AdminCommand {
             return Some(Self::AbsorbWithJournal(piece, journal));
         }
         let (holders, read): (Vec<PinHolder>, _) = bincode::decode_from_slice(rest, bincode_config()).ok()?;
-        (read == rest.len() && !holders.is_empty()).then_some(Self::AbsorbWithHolders(piece, journal, holders))
+        let rest = rest.get(read..)?;
+        if rest.is_empty() {
+            return (!holders.is_empty()).then_some(Self::AbsorbWithHolders(piece, journal, holders));
+        }
+        let (changes, read) = bincode::decode_from_slice(rest, bincode_config()).ok()?;
+        (read == rest.len()).then_some(Self::AbsorbWithChanges(piece, journal, holders, changes))
     }
 
     /// Returns the journal that a merge step carries.
     pub(crate) fn piece_journal(&self) -> Option<&PieceJournal> {
-        if let Self::AbsorbWithJournal(_, journal) | Self::AbsorbWithHolders(_, journal, _) = self {
+        if let Self::AbsorbWithJournal(_, journal)
+        | Self::AbsorbWithHolders(_, journal, _)
+        | Self::AbsorbWithChanges(_, journal, ..) = self
+        {
             Some(journal)
         } else {
             None
@@ -189,7 +239,16 @@ impl AdminCommand {
 
     /// Returns the holders of the pins that a merge step carries.
     pub(crate) fn pin_holders(&self) -> &[PinHolder] {
-        if let Self::AbsorbWithHolders(_, _, holders) = self { holders } else { &[] }
+        if let Self::AbsorbWithHolders(_, _, holders) | Self::AbsorbWithChanges(_, _, holders, _) = self {
+            holders
+        } else {
+            &[]
+        }
+    }
+
+    /// Returns the buffered changes that a merge step carries.
+    pub(crate) fn piece_changes(&self) -> Option<&PieceChanges> {
+        if let Self::AbsorbWithChanges(.., changes) = self { Some(changes) } else { None }
     }
 
     /// Returns the log index of the failed check if this command quarantines `replica`.

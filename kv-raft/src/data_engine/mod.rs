@@ -72,8 +72,8 @@ use crate::{background, failpoint};
 
 pub use self::blobs::BlobStats;
 pub use self::cache_stats::{CacheLookups, CacheStats};
-pub(crate) use self::changes::buffer::ChunkChanges;
 pub use self::changes::buffer::{Change, ChangeSubscription, Changes, Gap};
+pub(crate) use self::changes::buffer::{ChunkChanges, MergedChanges};
 pub(crate) use self::changes::idle_periods::IdlePeriods;
 pub(crate) use self::changes::inherited::InheritedChanges;
 pub use self::compaction::{CompactionStats, LevelStats};

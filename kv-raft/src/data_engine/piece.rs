@@ -10,6 +10,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
+use kv_proto::levels::{MERGED_CHANGE_BUFFERS, MERGED_JOURNALS, SNAPSHOT_RELEASE};
+use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::timestamp::Timestamp;
 use rocksdb::Direction;
 
@@ -20,7 +22,10 @@ use super::replica_state::Progress;
 use super::rows::{damaged, write_changed_key};
 use super::store::{DbSnapshot, Store};
 use super::{DataEngine, keys};
-use crate::admin_command::{MergePiece, PieceJournal};
+use crate::admin_command::{MergePiece, PieceJournal, PinHolder};
+
+/// The largest piece that fits in a message to the target's leader and on to its followers.
+const PIECE_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (1 << 20);
 
 /// The limit on latest versions in a piece, unless a single key is larger. The source shard is unavailable during the
 /// copy.
@@ -54,6 +59,36 @@ impl DataEngine {
     /// Describes the limits of a piece for an error message.
     pub(crate) fn piece_limits() -> String {
         format!("{} MiB of current data and {} MiB of old versions", LATEST_BYTES >> 20, HISTORY_BYTES >> 20)
+    }
+
+    /// Encodes the next [piece](Self::piece) with the optional parts that the feature level permits. Returns `None` if it
+    /// does not fit in a log entry. Blocking.
+    pub(crate) fn encoded_piece(
+        &self,
+        shard: ShardId,
+        range_epoch: u64,
+        together: usize,
+    ) -> Result<Option<Bytes>, DataError> {
+        let Some(piece) = self.piece(shard, range_epoch, together)? else { return Ok(None) };
+        let mut bytes = Vec::from(piece.to_bytes());
+        let Some(room) = PIECE_BYTES_MAX.checked_sub(bytes.len()) else { return Ok(None) };
+        let level = self.level();
+        if level >= MERGED_JOURNALS {
+            bytes.extend_from_slice(&self.piece_journal(shard, &piece, room)?.to_bytes());
+        }
+        let replica_state = self.replica_state(shard)?;
+        let progress = replica_state.progress();
+        // The pins of a frozen shard do not change, so these are the holders of the piece's pins.
+        let holders = progress.pins.holders();
+        if level >= MERGED_CHANGE_BUFFERS || level >= SNAPSHOT_RELEASE && !holders.is_empty() {
+            bytes.extend_from_slice(&PinHolder::list_to_bytes(&holders));
+        }
+        if level >= MERGED_CHANGE_BUFFERS {
+            let keys = KeyRange::new(piece.start, piece.end).ok_or_else(|| damaged("key range"))?;
+            let room = PIECE_BYTES_MAX.saturating_sub(bytes.len());
+            bytes.extend_from_slice(&replica_state.change_buffer.export(&keys, progress.last_change, room).to_bytes());
+        }
+        Ok(Some(bytes.into()))
     }
 
     /// Reads the next piece of a frozen replica, for a target shard at `range_epoch`. Keys that share their first

@@ -69,6 +69,11 @@ impl LatestRow {
         Self::made(extent, key, Kind::Written, row_bytes, |bytes| rows::write_version(bytes, stamp, value))
     }
 
+    /// Creates the row for a put from an encoded version.
+    pub(super) fn encoded(extent: ExtentId, key: &[u8], row: &[u8]) -> Self {
+        Self::made(extent, key, Kind::Written, row.len(), |bytes| bytes.extend_from_slice(row))
+    }
+
     /// Creates the row for a deletion at `commit`.
     pub(crate) fn deleted(extent: ExtentId, key: &[u8], commit: Timestamp) -> Self {
         let commit = commit.0.to_be_bytes();

@@ -7,17 +7,12 @@
 //! Not here: applying the entries (`state_machine::merge`); sequencing the steps (kv-node, `cluster::controller`).
 
 use bytes::Bytes;
-use kv_proto::levels::{MERGED_JOURNALS, SNAPSHOT_RELEASE};
-use kv_proto::limits::MESSAGE_BYTES_MAX;
 
 use super::split::TRIES;
 use super::{MembershipError, Replica};
-use crate::admin_command::{AdminCommand, PinHolder};
+use crate::admin_command::AdminCommand;
 use crate::data_engine::{DataEngine, DataError};
 use crate::failpoint;
-
-/// The largest piece that fits in a message to the target's leader and on to its followers.
-const PIECE_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (1 << 20);
 
 impl Replica {
     /// The start of the refusal by [`Replica::cede`] that a retry does not cure. The controller looks for this text in
@@ -72,20 +67,7 @@ impl Replica {
     async fn piece(&self, target_epoch: u64, together: usize) -> Result<Option<Bytes>, DataError> {
         let data = self.context.data.clone();
         let shard = self.shard;
-        let read = move || {
-            let Some(piece) = data.piece(shard, target_epoch, together)? else { return Ok(None) };
-            let bytes = piece.to_bytes();
-            let Some(room) = PIECE_BYTES_MAX.checked_sub(bytes.len()) else { return Ok(None) };
-            if data.level() < MERGED_JOURNALS {
-                return Ok(Some(bytes));
-            }
-            let journal = data.piece_journal(shard, &piece, room)?;
-            // The pins of a frozen shard do not change, so these are the holders of the piece's pins.
-            let holders = data.replica_state(shard)?.progress().pins.holders();
-            let has_holders = data.level() >= SNAPSHOT_RELEASE && !holders.is_empty();
-            let holders = if has_holders { PinHolder::list_to_bytes(&holders) } else { Bytes::new() };
-            Ok(Some([bytes, journal.to_bytes(), holders].concat().into()))
-        };
+        let read = move || data.encoded_piece(shard, target_epoch, together);
         let read = crate::blocking::spawn_blocking(read).await;
         read.unwrap_or_else(|stopped| Err(DataError::Failed(stopped.to_string())))
     }

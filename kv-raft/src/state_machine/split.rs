@@ -20,7 +20,7 @@ use kv_proto::timestamp::Timestamp;
 use super::apply::Core;
 use crate::admin_command::{AdminCommand, Split};
 use crate::clock::millis;
-use crate::data_engine::{Batch, DataError, InheritedChanges, LocalReplicaState, Progress, Table, keys};
+use crate::data_engine::{Batch, DataError, InheritedChanges, LocalReplicaState, MergedChanges, Progress, Table, keys};
 use crate::failpoint;
 use crate::types::{BIRTH, LogId, SplitEntry, SplitOrigin, StoredMembership};
 
@@ -70,11 +70,12 @@ impl Core {
             AdminCommand::Thaw { range_epoch, start } => self.thaw(&mut progress, *range_epoch, start),
             AdminCommand::Absorb(piece)
             | AdminCommand::AbsorbWithJournal(piece, _)
-            | AdminCommand::AbsorbWithHolders(piece, ..) => {
+            | AdminCommand::AbsorbWithHolders(piece, ..)
+            | AdminCommand::AbsorbWithChanges(piece, ..) => {
                 self.absorb(&mut progress, piece, admin, stamp, &mut batch)?;
                 let keys = KeyRange::new(piece.start.clone(), piece.end.clone());
                 let is_taken = progress.range_epoch > before.range_epoch;
-                taken = keys.filter(|_| is_taken).map(|keys| (keys, Timestamp(piece.last_commit)));
+                taken = keys.filter(|_| is_taken).map(|keys| MergedChanges::new(keys, piece, admin.piece_changes()));
             }
             AdminCommand::Retain { epoch, .. } if *epoch <= replica_state.retention_epoch() => {}
             AdminCommand::Retain { before_ms, retention_ms, epoch } => {

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -326,12 +327,18 @@ pub(super) struct Feed {
     data: DataEngine,
     layout: Layout,
     state: Mutex<State>,
+    is_announced: AtomicBool,
 }
 
 impl Feed {
     pub(super) fn new(data: DataEngine, follower: ChangeSubscription, layout: Layout) -> Self {
         let state = State::new(follower.reached());
-        Self { follower, data, layout, state: Mutex::new(state) }
+        Self { follower, data, layout, state: Mutex::new(state), is_announced: AtomicBool::new(false) }
+    }
+
+    /// Returns true for the first caller only, which then announces the feed to the shard's leader.
+    pub(super) fn take_announcement(&self) -> bool {
+        !self.is_announced.swap(true, Ordering::Relaxed)
     }
 
     pub(super) fn has_ended(&self) -> bool {

@@ -356,6 +356,12 @@ impl Watcher {
             Err(since) => Err(ServiceError::PositionCollected { since: since.0 }),
         };
         let position = if position == Timestamp(0) {
+            // A merge carries the leader's buffer over, so that buffer must reach back to the watch's first position.
+            if let Some(leader) = replica.leader().filter(|leader| leader.node != shared.node())
+                && feed.take_announcement()
+            {
+                Box::pin(shared.announce_followed(shard.id(), leader.node)).await;
+            }
             let after = self.options.committed_after;
             let read = replica.read(self.start_mode());
             let read = tokio::time::timeout(OPEN_TIMEOUT, read).await.map_err(|_| no_leader(shard))?;

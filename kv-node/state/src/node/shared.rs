@@ -22,6 +22,7 @@ use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::admin::v1::{ConsumerStatus, DiskForecast, DiskLevel};
+use kv_proto::pb::raft::v1::FetchCatalogRequest;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
 use kv_raft::opaque::Opaque;
@@ -55,6 +56,9 @@ use crate::security::keys::store::KeyStore;
 use crate::security::storage_encryption::StorageEncryption;
 use crate::security::tenants::cipher::TenantCipher;
 use crate::security::tenants::quotas::Quotas;
+
+/// How long a new watch waits for a shard's leader to start buffering changes.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Retry hint for a tenant at its connection limit: another connection may close soon.
 const CONNECTION_RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -188,6 +192,20 @@ impl NodeShared {
     /// Records the shards that this node's watchers follow, to be gossiped to other nodes.
     pub fn note_followed(&self, shards: impl Iterator<Item = ShardId>) {
         *self.followed.lock() = shards.map(|shard| shard.0).collect();
+    }
+
+    /// Asks another node to buffer a shard's changes at once. If the request fails, the next gossip repeats it.
+    pub async fn announce_followed(&self, shard: ShardId, node: NodeId) {
+        let request = FetchCatalogRequest {
+            cluster_id: self.cluster_id().to_owned(),
+            have_version: self.view.load().version(),
+            from_node_id: self.node().0,
+            takes_difference: true,
+            followed_shards: vec![shard.0],
+            have_replicas_version: self.leaders.version(node),
+            ..FetchCatalogRequest::default()
+        };
+        let _ = tokio::time::timeout(ANNOUNCE_TIMEOUT, self.peers.fetch_catalog(node, request)).await;
     }
 
     /// Returns the cipher for a keyspace's values; `None` if they are not encrypted.

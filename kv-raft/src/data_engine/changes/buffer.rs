@@ -2,13 +2,14 @@
 //!
 //! Each command has a position, a timestamp that is unique and increasing within the shard. A watcher that has all
 //! changes up to a position can resume from it on any replica, even after its keys have moved to another shard: a split
-//! child inherits the buffer, and a merge target records the position from which it can serve the new keys.
+//! child inherits the buffer, and a merge target receives the changes of its new keys (`merged`).
 //!
 //! Invariants: a replica without recent watchers buffers nothing; the buffer has no gaps up to the last command; the
 //! changes of a command are returned together, with each key once.
 //!
 //! Not here: watchers and their key ranges (kv-node, `watch`); older changes (`catch_up`).
 
+mod merged;
 mod subscription;
 
 use std::collections::{HashSet, VecDeque};
@@ -24,6 +25,8 @@ use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+pub(crate) use self::merged::MergedChanges;
+use self::merged::MergedRange;
 pub use self::subscription::ChangeSubscription;
 use crate::command::Versioned;
 use crate::data_engine::etcd::events::RevisionChanges;
@@ -158,28 +161,24 @@ struct BufferedChunk {
     made: Instant,
     /// Whether the chunk counts against the budget for staged transactions.
     is_staged: bool,
+    /// The part of `bytes` that a merge has added, which always counts against the ordinary budget.
+    carried_bytes: usize,
 }
 
 impl BufferedChunk {
+    fn new(last: Timestamp, rows: Arc<[(Timestamp, LatestRow)]>, bytes: usize, is_staged: bool) -> Self {
+        Self { last, rows, bytes, made: Instant::now(), is_staged, carried_bytes: 0 }
+    }
+
     /// Returns the bytes that count against the ordinary budget.
     fn charged_bytes(&self) -> usize {
-        if self.is_staged { 0 } else { self.bytes }
+        if self.is_staged { self.carried_bytes } else { self.bytes }
     }
-}
-
-/// A key range that a merge moved into this shard.
-#[derive(Clone)]
-struct MergedRange {
-    keys: KeyRange,
-    /// The source shard's last position.
-    from: Timestamp,
-    /// The position in this shard that is equivalent to `from`.
-    at: Timestamp,
 }
 
 struct BufferState {
     space: Arc<ChangeBufferBudget>,
-    /// The buffer holds all changes after this position.
+    /// The buffer holds all changes after this position, except for the keys in `taken`.
     since: Timestamp,
     chunks: VecDeque<BufferedChunk>,
     /// In an etcd keyspace: the revisions of those chunks, except for very large ones.
@@ -217,6 +216,10 @@ impl BufferState {
         self.bytes += chunk.charged_bytes();
         self.space.used.fetch_add(chunk.charged_bytes(), Ordering::Relaxed);
         self.chunks.push_back(chunk);
+        self.shrink_to_budget();
+    }
+
+    fn shrink_to_budget(&mut self) {
         // Keep the newest chunk, or no watcher could ever read it.
         while self.chunks.len() > 1 && self.space.is_over(self.bytes) {
             self.forget_oldest();
@@ -225,28 +228,20 @@ impl BufferState {
 
     fn forget_oldest(&mut self) {
         let Some(oldest) = self.chunks.pop_front() else { return };
-        self.since = oldest.last;
+        // A chunk that a merge has carried over may be older than the buffer.
+        self.since = self.since.max(oldest.last);
         while self.revisions.front().is_some_and(|first| first.commit <= oldest.last) {
             self.revisions.pop_front();
         }
         self.bytes -= oldest.charged_bytes();
         self.space.used.fetch_sub(oldest.charged_bytes(), Ordering::Relaxed);
-        self.taken.retain(|taken| taken.at > oldest.last);
+        self.taken.retain_mut(|taken| taken.forget_up_to(oldest.last));
     }
 
     /// Fails if changes to the range after the position may be missing.
     fn check(&self, range: Option<&KeyRange>, position: Timestamp) -> Result<(), Gap> {
-        let concerns = |taken: &&MergedRange| {
-            taken.at > position && range.is_none_or(|range| taken.keys.intersection(range).is_some())
-        };
-        let taken: Vec<&MergedRange> = self.taken.iter().filter(concerns).collect();
-        if let Some(from) = taken.iter().map(|taken| taken.from).filter(|from| position < *from).max() {
-            return Err(Gap::Since(from));
-        }
-        // This shard made no changes to those keys before the merge.
-        let is_all_taken = range.is_some_and(|range| taken.iter().any(|taken| taken.keys.covers(range)));
-        let position = taken.iter().map(|taken| taken.at).min().filter(|_| is_all_taken).unwrap_or(position);
-        if position < self.since { Err(Gap::Since(self.since)) } else { Ok(()) }
+        let since = self.complete_after(range, position);
+        if position < since { Err(Gap::Since(since)) } else { Ok(()) }
     }
 }
 
@@ -328,20 +323,17 @@ impl ChangeBuffer {
         }
     }
 
-    /// Records a new key range. After a merge, `taken` holds the added keys and the source shard's last position.
-    pub(crate) fn ranged(
-        &self,
-        space: &Arc<ChangeBufferBudget>,
-        progress: &Progress,
-        taken: Option<(KeyRange, Timestamp)>,
-    ) {
+    /// Records a new key range. After a merge, `taken` holds the added keys and their changes.
+    pub(crate) fn ranged(&self, space: &Arc<ChangeBufferBudget>, progress: &Progress, taken: Option<MergedChanges>) {
         if taken.is_some() {
             // Watchers of the source shard will resume here.
             self.begin(space, progress);
         }
         if let Some(state) = self.state.lock().as_mut() {
             (state.range, state.reached) = (progress.range.clone(), progress.watch_position());
-            state.taken.extend(taken.map(|(keys, from)| MergedRange { keys, from, at: progress.last_commit }));
+            if let Some(taken) = taken {
+                state.absorb(taken);
+            }
         }
         self.news.send_modify(|news| *news += 1);
     }
@@ -490,7 +482,7 @@ impl ChunkChanges {
         let replaced_bytes = replaced.map(|(_, previous)| RevisionChanges::change_bytes(previous.as_ref()));
         let bytes = noted.iter().map(|(_, row)| row.bytes() + CHANGE_OVERHEAD).chain(replaced_bytes).sum();
         let last = noted.last().map(|(position, _)| *position);
-        let chunk = last.map(|last| BufferedChunk { last, rows: noted.into(), bytes, made: Instant::now(), is_staged });
+        let chunk = last.map(|last| BufferedChunk::new(last, noted.into(), bytes, is_staged));
         Self { chunk, revisions }
     }
 }
@@ -507,7 +499,7 @@ impl LatestRow {
 mod tests {
     use super::*;
 
-    fn watched(space: &Arc<ChangeBufferBudget>) -> Arc<ChangeBuffer> {
+    pub(super) fn watched(space: &Arc<ChangeBufferBudget>) -> Arc<ChangeBuffer> {
         space.buffers.fetch_add(1, Ordering::Relaxed);
         let state = BufferState {
             revisions: VecDeque::new(),
@@ -531,8 +523,7 @@ mod tests {
             for buffer in &buffers {
                 buffer.followers.store(followers, Ordering::Relaxed);
                 let last = Timestamp(1);
-                let chunk =
-                    BufferedChunk { last, rows: Arc::new([]), bytes: 1000, made: Instant::now(), is_staged: false };
+                let chunk = BufferedChunk::new(last, Arc::new([]), 1000, false);
                 buffer.push(ChunkChanges { chunk: Some(chunk), revisions: Vec::new() }, last);
                 assert!(followers == 0 || buffer.after(Timestamp(0), None, usize::MAX).is_ok());
             }
@@ -547,7 +538,7 @@ mod tests {
         let push_half_the_budget = |buffer: &Arc<ChangeBuffer>, position| {
             let last = Timestamp(position);
             let bytes = 500 * STAGED_BUDGET_FACTOR;
-            let chunk = BufferedChunk { last, rows: Arc::new([]), bytes, made: Instant::now(), is_staged: true };
+            let chunk = BufferedChunk::new(last, Arc::new([]), bytes, true);
             buffer.push(ChunkChanges { chunk: Some(chunk), revisions: Vec::new() }, last);
         };
         let gap = |buffer: &ChangeBuffer, position| buffer.after(Timestamp(position), None, usize::MAX).err();

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kv_proto::levels::MERGED_CHANGE_BUFFERS;
 
 use super::merge::{halves, join};
 use super::snapshots::{current, receive};
-use super::split::{CHILD, KEY, cut, keys_of};
+use super::split::{CHILD, KEY, cut, keys_of, order};
 use super::*;
-use crate::data_engine::{ChangeSubscription, Changes, Gap};
+use crate::admin_command::AdminCommand;
+use crate::data_engine::{Change, ChangeSubscription, Changes, Gap};
 use crate::state_machine::SnapshotData;
 
 /// Keys with their values, as a follower has them.
@@ -107,6 +109,67 @@ async fn a_change_feed_continues_across_a_split_and_a_merge() {
     drop(halves);
     engine.destroy(CHILD).unwrap();
     assert_eq!(half.after(last, None, 1).unwrap_err(), Gap::Ended);
+}
+
+/// Returns the changes of `keys` after a position, read in small pages.
+fn changes_of(follower: &ChangeSubscription, keys: &KeyRange, mut position: Timestamp) -> Result<Vec<Change>, Gap> {
+    let mut changes = Vec::new();
+    while position < follower.reached() {
+        let page = follower.after(position, Some(keys), 300)?;
+        changes.extend(page.changes.into_iter().filter(|change| keys.contains(&change.key)));
+        position = page.reached;
+    }
+    assert!(changes.is_sorted_by_key(|change| change.position));
+    // The keys of one command have no order.
+    changes.sort_by_key(|change| (change.position, change.key.clone()));
+    Ok(changes)
+}
+
+#[tokio::test]
+async fn a_merge_in_pieces_carries_the_buffered_changes_over_once_the_feature_level_permits() {
+    for (level, is_target_watched) in
+        [(MERGED_CHANGE_BUFFERS, true), (MERGED_CHANGE_BUFFERS, false), (MERGED_CHANGE_BUFFERS - 1, true)]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = DataEngine::open(dir.path(), &DataOptions { write_buffer_bytes: 64 << 20, ..options() }).unwrap();
+        raise_level(&engine, level);
+        engine.create(new_replica(SHARD, 1, Duration::ZERO)).unwrap();
+        let mut whole = machine(&engine, SHARD);
+        apply(&mut whole, &cut(75, 60)).await;
+        let [mut target, mut source] = halves(&engine, whole);
+        // Each shard accepts the commands for its own keys, at the same timestamps.
+        let mut dice = Dice(76);
+        for index in 62..160 {
+            let entry = random_entry(&mut dice, index);
+            apply(&mut target, std::slice::from_ref(&entry)).await;
+            apply(&mut source, &[entry]).await;
+        }
+        let large = vec![7; 900_000];
+        for (index, key) in (160..).zip([b"k6a", b"k6b", b"k6c"]) {
+            reply_to(&source, &batch(index, Timestamp::from_millis(1_010_000), &[put(key, &large)]));
+        }
+        let [own, moved] = [SHARD, CHILD].map(|shard| {
+            let keys = engine.view(shard).unwrap().range().clone();
+            (changes_of(&engine.follow(shard).unwrap(), &keys, Timestamp(0)).unwrap(), keys)
+        });
+        if !is_target_watched {
+            engine.replica_state(SHARD).unwrap().change_buffer.end();
+        }
+
+        for step in 0..2 {
+            let index = 200 + 2 * step;
+            apply(&mut source, &[order(index, &AdminCommand::Freeze { range_epoch: 1 + 2 * step })]).await;
+            let piece = engine.encoded_piece(CHILD, 1 + step, 0).unwrap().unwrap();
+            apply(&mut target, &[order(index, &AdminCommand::absorbing(&piece).unwrap())]).await;
+            let start = engine.view(SHARD).unwrap().range().end().to_vec();
+            assert_eq!(start.is_empty(), step == 1);
+            apply(&mut source, &[order(index + 1, &AdminCommand::Thaw { range_epoch: 2 + 2 * step, start })]).await;
+        }
+        let merged = engine.follow(SHARD).unwrap();
+        let read = |keys| changes_of(&merged, keys, Timestamp(0)).ok();
+        assert!(read(&moved.1) == Some(moved.0).filter(|_| level == MERGED_CHANGE_BUFFERS), "level {level}");
+        assert!(read(&own.1) == Some(own.0).filter(|_| is_target_watched), "level {level}");
+    }
 }
 
 /// The usual merge is of shards that nobody writes to.

@@ -1,16 +1,17 @@
 //! A watch that is behind while its keys move to another shard, on other nodes, loses nothing.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
 use kv_client::{Client, Commit, WatchStream};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, MoveReplicaRequest};
 use kv_tests::clients::admin::{Admin, with_change_timeout};
 use kv_tests::cluster::Cluster;
-use kv_tests::cluster::settings::Settings;
 use kv_tier::HANG_TIMEOUT;
 use tokio::time::timeout;
 
 const KEYSPACE: &str = "shop";
+const PICTURES: usize = 48;
+const PICTURE_BYTES: usize = 64 << 10;
 
 /// Creates a range keyspace whose shards have one replica each.
 async fn create(admin: &mut Admin, retention_seconds: u64, split_keys: &[&'static str]) -> Result<()> {
@@ -65,9 +66,6 @@ async fn check_previous_values(client: &Client, move_key: impl Future<Output = R
     Ok(())
 }
 
-const PICTURES: usize = 48;
-const PICTURE_BYTES: usize = 64 << 10;
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_watcher_receives_previous_values_after_a_split_and_a_move() -> Result<()> {
     let cluster = Cluster::of_three().await?;
@@ -81,5 +79,34 @@ async fn a_slow_watcher_receives_previous_values_after_a_split_and_a_move() -> R
         place(&mut admin, child, home % 3 + 1).await
     };
     check_previous_values(&cluster.client().await?, split_and_move).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_without_retention_resumes_after_a_merge_into_a_shard_on_another_node() -> Result<()> {
+    let cluster = Cluster::of_three().await?;
+    let mut admin = cluster.admin().await?;
+    create(&mut admin, 0, &["m"]).await?;
+    let [target, source] = admin.shard_ids(KEYSPACE).await?[..] else { bail!("expected two shards") };
+    let source_node = admin.leader(source).await?;
+    place(&mut admin, target, source_node % 3 + 1).await?;
+    let shop = cluster.client().await?.keyspace(KEYSPACE);
+    let position = shop.watch().await?.position();
+    shop.put("user", "1").await?;
+    shop.put("account", "1").await?;
+    shop.delete("user").await?;
+    admin.merge_and_wait(target).await?;
+    shop.put("user", "2").await?;
+
+    for endpoint in cluster.endpoints() {
+        let client = Client::builder().endpoints([endpoint]).build_lazy()?;
+        let mut changes = client.keyspace(KEYSPACE).watch().after(position.clone()).await?;
+        let mut events = Vec::new();
+        while events.len() < 4 {
+            events.extend(next(&mut changes).await?.events);
+        }
+        let values = events.iter().filter(|event| event.key() == "user").map(|event| event.value().cloned());
+        ensure!(values.eq([Some("1".into()), None, Some("2".into())]), "{events:?}");
+    }
     cluster.finish().await
 }
