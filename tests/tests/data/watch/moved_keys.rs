@@ -1,17 +1,22 @@
 //! A watch that is behind while its keys move to another shard, on other nodes, loses nothing.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::{Client, Commit, WatchStream};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, MoveReplicaRequest};
+use kv_proto::pb::v1::kv_service_client::KvServiceClient;
+use kv_proto::pb::v1::watch_request::Request;
+use kv_proto::pb::v1::watch_response::Response;
+use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest};
 use kv_tests::clients::admin::{Admin, with_change_timeout};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use tokio::time::timeout;
+use tonic::transport::Endpoint;
 
 const KEYSPACE: &str = "shop";
-const PICTURES: usize = 48;
-const PICTURE_BYTES: usize = 64 << 10;
 
 /// Creates a range keyspace whose shards have one replica each.
 async fn create(admin: &mut Admin, retention_seconds: u64, split_keys: &[&'static str]) -> Result<()> {
@@ -42,43 +47,59 @@ async fn next(changes: &mut WatchStream) -> Result<Commit> {
     timeout(HANG_TIMEOUT, changes.try_next()).await??.context("the watch ended")
 }
 
-/// Starts a watch with previous values, leaves it unread until changes of the key `user` queue at its node, and lets
-/// `move_key` take that key away.
-async fn check_previous_values(client: &Client, move_key: impl Future<Output = Result<()>>) -> Result<()> {
-    let shop = client.keyspace(KEYSPACE);
-    shop.put("user", "0").await?;
-    let mut changes = shop.watch().previous().await?;
-    // These fill the stream's flow-control window and the node's outbox, but not the watch's queue.
-    for number in 0..PICTURES {
-        shop.put(format!("picture/{number}"), vec![0; PICTURE_BYTES]).await?;
-        shop.put("user", (number + 1).to_string()).await?;
-    }
-    move_key.await?;
-    let mut seen = 0;
-    while seen < PICTURES {
-        let commit = next(&mut changes).await?;
-        if commit.events.iter().any(|event| event.key() == "user") {
-            let previous = commit.previous.iter().flatten().map(|entry| &entry.value);
-            ensure!(previous.eq([&seen.to_string()]), "after {seen}: {commit:?}");
-            seen += 1;
-        }
-    }
-    Ok(())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_watcher_receives_previous_values_after_a_split_and_a_move() -> Result<()> {
-    let cluster = Cluster::of_three().await?;
+    const PUTS: usize = 10;
+    let lines = ["flush_interval = \"200ms\"", "log_entries_kept = 20", "log_bytes_kept = \"1KiB\""];
+    let cluster = Cluster::start(lines.into_iter().fold(Settings::default(), Settings::line)).await?;
     let mut admin = cluster.admin().await?;
     create(&mut admin, 3600, &[]).await?;
     let parent = admin.first_shard(KEYSPACE).await?;
     let home = admin.leader(parent).await?;
-    let split_and_move = async {
-        admin.split_and_wait(parent, "u").await?;
-        let child = *admin.shard_ids(KEYSPACE).await?.last().context("the keyspace has no shard")?;
-        place(&mut admin, child, home % 3 + 1).await
+    let address = cluster.endpoints().swap_remove(usize::try_from(home)? - 1);
+    let shop = cluster.client().await?.keyspace(KEYSPACE);
+    shop.put("user", "0").await?;
+
+    let channel =
+        Endpoint::try_from(format!("http://{address}"))?.initial_stream_window_size(1 << 10).connect().await?;
+    let header = Some(RequestHeader { keyspace: KEYSPACE.to_owned(), ..Default::default() });
+    let start = Request::Start(StartWatch { header, previous: true, ..Default::default() });
+    let requests = stream::iter([WatchRequest { watch_id: 1, request: Some(start) }]).chain(stream::pending());
+    let mut responses = KvServiceClient::new(channel).watch(requests).await?.into_inner();
+    timeout(HANG_TIMEOUT, responses.message()).await??;
+    // These fill the unread stream, so that the later changes wait in the watch's queue.
+    for number in 0..30 {
+        shop.put(format!("picture/{number}"), vec![0; 20_000]).await?;
+    }
+    for number in 1..=PUTS {
+        shop.put("user", number.to_string()).await?;
+    }
+    admin.split_and_wait(parent, "u").await?;
+    let child = *admin.shard_ids(KEYSPACE).await?.last().context("the keyspace has no shard")?;
+    place(&mut admin, child, home % 3 + 1).await?;
+    let parent_alone = || async {
+        let replicas = Admin::to(&address).await?.node_status().await?.replicas;
+        ensure!(replicas.iter().all(|replica| replica.shard_id != child), "it still has a replica");
+        replicas.into_iter().find(|replica| replica.shard_id == parent).context("the parent has left")
     };
-    check_previous_values(&cluster.client().await?, split_and_move).await?;
+    let moved_at = wait::until("the new shard to leave the watch's node", HANG_TIMEOUT, parent_alone).await?;
+    // The log is purged only after a flush, with which the node also deletes the rows that it has given up.
+    wait::until("the node to flush", HANG_TIMEOUT, || async {
+        shop.put("other", "").await?;
+        ensure!(parent_alone().await?.purged_index > moved_at.applied_index, "its log is not purged");
+        Ok(())
+    })
+    .await?;
+
+    let mut previous = Vec::new();
+    while previous.len() < PUTS {
+        let message = timeout(HANG_TIMEOUT, responses.message()).await??.context("the stream ended")?;
+        let Some(Response::Changes(batch)) = message.response else { bail!("unexpected {message:?}") };
+        let of_user = batch.changes.into_iter().filter(|change| change.entry.iter().any(|entry| entry.key == "user"));
+        previous.extend(of_user.map(|change| change.previous.map(|entry| entry.value)));
+    }
+    ensure!(previous.iter().cloned().eq((0..PUTS).map(|number| Some(number.to_string().into()))), "{previous:?}");
+    drop(responses);
     cluster.finish().await
 }
 
