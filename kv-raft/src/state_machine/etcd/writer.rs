@@ -64,6 +64,8 @@ pub(crate) struct EtcdWriter<'a> {
     /// Whether the chunk consists of one large deletion, and the ranges that remain to be deleted for it.
     is_large_deletion: bool,
     deleted_ranges: Vec<DeletedRange>,
+    /// The ranges that the current command deletes, unless it is refused.
+    undecided_ranges: Vec<DeletedRange>,
 }
 
 impl<'a> EtcdWriter<'a> {
@@ -90,6 +92,7 @@ impl<'a> EtcdWriter<'a> {
             buffered: Vec::new(),
             is_large_deletion,
             deleted_ranges: Vec::new(),
+            undecided_ranges: Vec::new(),
         })
     }
 
@@ -196,7 +199,7 @@ impl<'a> EtcdWriter<'a> {
                 let (reply, changes) =
                     Evaluator { state: overlay, shard, call, work, returnable_bytes, is_large_deletion }
                         .evaluate(txn)?;
-                self.deleted_ranges = changes.deleted_ranges;
+                self.undecided_ranges = changes.deleted_ranges;
                 self.unchanged_values = changes.unchanged_values;
                 overlay.preload(changes.deleted.into_iter().map(|(key, header)| (keep(key), header)).collect());
                 operations.extend(changes.in_order.into_iter().map(|change| match change {
@@ -326,7 +329,12 @@ impl<'a> EtcdWriter<'a> {
             changes.extend(all.filter(|change| self.shard.is_visible(&change.key)).zip(self.replaced.drain(..)));
             self.buffered.push(RevisionChanges { revision: self.shard.revisions.current, commit, changes });
         }
-        match self.reply.take().filter(|_| reply.commit().is_some()) {
+        let is_applied = reply.commit().is_some();
+        let ranges = std::mem::take(&mut self.undecided_ranges);
+        if is_applied {
+            self.deleted_ranges.extend(ranges);
+        }
+        match self.reply.take().filter(|_| is_applied) {
             Some(own) => Reply::Etcd { commit, reply: Box::new(self.shard.complete(own, self.term)) },
             None => reply,
         }

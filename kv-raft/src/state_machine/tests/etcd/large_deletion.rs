@@ -196,3 +196,25 @@ async fn the_estimate_of_a_deletion_includes_keys_that_compress_well() {
     let Kind::Txn(all) = txn([delete_keys(UNBOUNDED, UNBOUNDED), delete_keys("0", "1")]) else { unreachable!() };
     assert!((1_000_000..1_500_000).contains(&shard.engine.deletion_disk_bytes(SHARD, &all)));
 }
+
+#[test]
+fn a_refused_large_deletion_deletes_nothing() {
+    let mut shard = Shard::new();
+    shard.fill(0..10, 1);
+    let before = shard.range(0, KEY_NUMBERS);
+    let progress = shard.engine.view(SHARD).unwrap().progress().clone();
+    let locked = crate::data_engine::EtcdShard::of(&progress).unwrap().encode(&key(0));
+    let participants = crate::transaction::encode_participants(&[SHARD, ShardId(9)]);
+    let began = Timestamp::from_millis(shard.now_ms);
+    let step = crate::transaction::Step::Prepare { participants: &participants, began, latest: Timestamp(u64::MAX) };
+    shard.apply(EncodedCommand::new(&Command {
+        session: Some(SessionTag { client: ClientId(1), sequence: Sequence(1), lowest_unfinished: Sequence(1) }),
+        conditions: Vec::new(),
+        operations: vec![Operation::Step(step), Operation::Put { key: &locked, value: b"v" }],
+    }));
+
+    let encoded = &prost::Message::encode_to_vec(&Call::from(txn([delete_keys(UNBOUNDED, UNBOUNDED)])));
+    let deletion = EtcdOperation::LargeDeletion { encoded, generation: 0, disk_bytes: 0 }.command();
+    assert_eq!(shard.apply(deletion), Reply::Locked);
+    assert_eq!(shard.range(0, KEY_NUMBERS), before);
+}
