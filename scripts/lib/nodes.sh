@@ -70,6 +70,13 @@ note_removal() {
     if [[ "$(why_not_ready "$1")" == *"removed from the cluster"* ]]; then touch "$(node_dir "$1")/removed"; fi
 }
 
+# Succeeds if a survivor's `kv-node unsafe-recover` has excluded node N, by recording the largest start number for it.
+is_excluded() {
+    local id
+    id="$(sed -n 's/.*"node_id": *\([0-9]*\).*/\1/p' "$(node_dir "$1")/data/identity.json" 2>/dev/null)" || return 1
+    grep -qsF "\"$id\":{\"number\":18446744073709551615," "$KV_HOME"/*/data/starts.json
+}
+
 # Prints the pid if node N runs.
 node_pid() {
     local pid exe argument dir

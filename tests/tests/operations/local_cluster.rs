@@ -383,3 +383,18 @@ async fn an_unknown_node_and_a_port_in_use_are_named() -> Result<()> {
     local.succeeds(&["wipe"]).await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn up_does_not_start_the_nodes_that_a_recovery_has_excluded() -> Result<()> {
+    let local = Local::new()?;
+    local.succeeds(&["up", "--nodes", "3"]).await?;
+    local.succeeds(&["down"]).await?;
+    let mut recover = tokio::process::Command::new(binary("kv-node")?);
+    recover.args(["unsafe-recover", "--lost-nodes", "1,2", "--accept-data-loss", "--data-dir"]);
+    let recovered = recover.arg(local.home().join("node3/data")).output().await?;
+    ensure!(recovered.status.success(), "{recovered:?}");
+    let up = local.succeeds(&["up"]).await?;
+    ensure!(up.stderr.contains("node 2 is not started: a recovery has excluded it"), "{up:?}");
+    local.expect_state(1, "stopped").await?;
+    local.succeeds(&["wipe"]).await.map(drop)
+}
