@@ -33,6 +33,8 @@ pub mod phrases;
 pub mod placement;
 #[doc(hidden)] // Public for kv-node and kvctl.
 pub mod program_version;
+#[doc(hidden)] // Public for kv-node and kvctl.
+pub mod replica_status;
 pub mod words;
 pub mod levels;
 pub mod schedules;

@@ -7,7 +7,7 @@
 //! - each cause is reported once: replicas on a dead node belong to that node's finding, and shards or nodes with a
 //!   common cause share one finding;
 //! - a suggested command works in this cluster, or follows the step that it needs;
-//! - no suggestion makes things worse: doctor never suggests removing a node that a quorum needs.
+//! - no suggestion makes things worse: doctor never suggests removing or emptying a node that a quorum needs.
 //!
 //! Not here: gathering facts and printing findings (kvctl, kv-web).
 
@@ -17,15 +17,16 @@ use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::limits::REPLICAS_ROOM;
 use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::admin::v1::{
-    Action, ActionState, BackupSchedule, FullTenant, GetBalanceResponse, Keyspace, Node, NodeListing, NodeState,
-    NodeStatus, ReplicaRole, ShardListing,
+    Action, ActionState, BackupSchedule, FullTenant, GetBalanceResponse, Keyspace, KeyspaceState, Node, NodeListing,
+    NodeState, NodeStatus, ReplicaRole, ShardListing,
 };
 use kv_proto::phrases::WAITING_FOR;
 
 pub use self::disks::read_only_shards;
+use self::shards::is_unavailable;
 use crate::document::document;
 use crate::human;
-use crate::shards::leader_of;
+use crate::shards::{empty_voters, is_joint, leader_of};
 
 mod actions;
 pub mod alerts;
@@ -46,6 +47,7 @@ pub mod restores;
 mod security;
 mod shards;
 mod unreachable;
+mod voters;
 pub mod standbys;
 mod storage;
 mod drain;
@@ -274,6 +276,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(distance::findings(&cluster));
         findings.extend(security::findings(&cluster));
         findings.extend(shards::findings(&cluster));
+        findings.extend(voters::findings(&cluster));
         findings.extend(few_replicas::findings(&cluster));
         findings.extend(timestamps::findings(&cluster));
         findings.extend(leaders::finding_of(&cluster));
@@ -357,17 +360,31 @@ impl<'a> ClusterState<'a> {
 
     /// Returns whether every shard keeps its quorum without this node, and a majority of all nodes is reachable.
     fn is_dispensable(&self, node: u64) -> bool {
-        self.is_majority_reachable() && self.facts.shards.iter().all(|listing| self.keeps_quorum(listing, node))
+        self.is_majority_reachable() && !self.is_needed(node)
     }
 
-    /// Returns whether a majority of a shard's voters is reachable without this node.
+    /// Returns whether a shard may have no quorum without this node, whose data must then not be given up.
+    fn is_needed(&self, node: u64) -> bool {
+        let is_deleted = |listing: &ShardListing| {
+            let id = listing.shard.as_ref().map(|shard| shard.keyspace_id);
+            let mut keyspaces = self.facts.keyspaces.iter();
+            keyspaces.any(|keyspace| Some(keyspace.keyspace_id) == id && keyspace.state() == KeyspaceState::Deleting)
+        };
+        self.facts.shards.iter().any(|listing| !self.keeps_quorum(listing, node) && !is_deleted(listing))
+    }
+
+    /// Returns whether a majority of a shard's voters is reachable and has its data without this node.
     fn keeps_quorum(&self, listing: &ShardListing, node: u64) -> bool {
         let voters: Vec<u64> = replicas_of(listing)
             .filter(|replica| replica.role() == ReplicaRole::Voter)
             .map(|replica| replica.node_id)
             .collect();
-        let others = voters.iter().filter(|voter| **voter != node && self.is_alive(**voter)).count();
-        !voters.contains(&node) || others * 2 > voters.len()
+        if is_joint(listing) && is_unavailable(listing) {
+            return replicas_of(listing).all(|replica| replica.node_id != node);
+        }
+        let empty = empty_voters(listing);
+        let others = voters.iter().filter(|voter| **voter != node && self.is_alive(**voter) && !empty.contains(voter));
+        !voters.contains(&node) || others.count() * 2 > voters.len()
     }
 
     /// Returns whether more than half of the nodes are reachable.

@@ -3,6 +3,7 @@
 use kv_proto::pb::admin::v1::{
     DiskForecast, Node, NodeListing, NodeState, NodeStatus, PeerStatus, ReplicaStatus, StorageStatus,
 };
+use kv_proto::replica_status::is_empty;
 
 use crate::document::document;
 use crate::human;
@@ -160,5 +161,9 @@ document! {
         purged_index: u64 = replica.purged_index,
         data_bytes: u64 = replica.data_bytes,
         hibernated: bool = replica.hibernated,
+        /// Whether the replica has received no data yet.
+        empty: bool = is_empty(replica),
+        /// Whether a change of voters is unfinished in the replica's log.
+        joint: bool = replica.joint,
     }
 }

@@ -8,6 +8,7 @@ use kv_proto::keys::{self, Layout};
 use kv_proto::pb::admin::v1::{
     CheckShardResponse, Keyspace, KeyspaceKind, Replica, ReplicaLag, ReplicaRole, ReplicaStatus, Shard, ShardListing,
 };
+use kv_proto::replica_status::is_empty;
 use kv_proto::slot::SLOTS;
 
 use crate::document::document;
@@ -117,6 +118,38 @@ pub fn full_disks<'a>(listings: impl IntoIterator<Item = &'a ShardListing>) -> S
     if full.is_empty() { String::new() } else { format!(" (full disk on {})", human::nodes(&Vec::from_iter(full))) }
 }
 
+/// Returns the nodes of the voters that run, but have not received the shard's data yet. The voters of a shard that is
+/// being created have none to receive.
+pub fn empty_voters(listing: &ShardListing) -> Vec<u64> {
+    let replicas = listing.shard.iter().filter(|shard| !shard.creating).flat_map(|shard| &shard.replicas);
+    let empty = replicas.filter(|replica| replica.role() == ReplicaRole::Voter);
+    let empty = empty.filter(|replica| status_of(listing, replica).is_some_and(is_empty));
+    empty.map(|replica| replica.node_id).collect::<BTreeSet<u64>>().into_iter().collect()
+}
+
+/// Returns whether a shard's change of voters is unfinished, according to its leader or else its newest replica. The
+/// shard then needs a majority of both its old and its new voters. Older builds never report that.
+pub fn is_joint(listing: &ShardListing) -> bool {
+    let running = listing.replicas.iter().filter(|status| status.role != "down");
+    let newest = || running.max_by_key(|status| (status.last_index > 0, status.term, status.last_index));
+    leader_of(listing).or_else(newest).is_some_and(|status| status.joint)
+}
+
+/// Says why a shard tolerates fewer failures than its voters suggest, if it does.
+pub fn weakness(listing: &ShardListing) -> Option<&'static str> {
+    let joint = || is_joint(listing).then_some("changing voters");
+    (!empty_voters(listing).is_empty()).then_some("empty voters").or_else(joint)
+}
+
+/// Returns what a replica's role omits: that it has no data, or that its configuration is joint.
+pub fn role_remark(status: &ReplicaStatus) -> &'static str {
+    match (is_empty(status), status.joint) {
+        (true, _) => ", empty",
+        (false, true) => ", changing voters",
+        (false, false) => "",
+    }
+}
+
 /// Returns a replica's status unless it is down.
 pub fn status_of<'a>(listing: &'a ShardListing, replica: &Replica) -> Option<&'a ReplicaStatus> {
     status_by_id(listing, replica.replica_id)
@@ -194,6 +227,10 @@ document! {
         state: &'static str = state(listing),
         /// The nodes whose full disks make the shard refuse writes.
         full_nodes: Vec<u64> = full_nodes(listing).to_vec(),
+        /// The nodes whose voters have not received the shard's data yet.
+        empty_nodes: Vec<u64> = empty_voters(listing),
+        /// Whether a change of voters is unfinished, so that the shard needs a majority of the old and of the new voters.
+        joint: bool = is_joint(listing),
         term: Option<u64> = leader.map(|leader| leader.term),
         hibernated: bool = leader.is_some_and(|leader| leader.hibernated),
         creating: bool = shard.creating,
@@ -237,6 +274,8 @@ document! {
             .and_then(|leader| leader.followers.iter().find(|lag| lag.replica_id == replica.replica_id))
             .map(|lag| follower_lag(listing, lag)),
         hibernated: Option<bool> = status.map(|status| status.hibernated),
+        /// Whether the replica has received no data yet.
+        empty: Option<bool> = status.map(is_empty),
         quarantined: Option<bool> = status.map(|status| status.quarantined),
         /// The log index of the replica's last consistency check.
         checked: Option<u64> = status.map(|status| status.checked_index),

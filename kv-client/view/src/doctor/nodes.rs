@@ -62,6 +62,10 @@ fn refused<'a>(cluster: &'a ClusterState<'_>, id: u64) -> impl Iterator<Item = F
             if !help.is_empty() {
                 return found.help(help, cluster.start(id).1);
             }
+            if !cluster.is_alive(id) && cluster.is_needed(id) {
+                let when = "a shard needs this node: erase nothing, and start it with its newest data directory";
+                return found.help(when, cluster.start(id).1);
+            }
             found.help(
                 "stop it, and start it with an empty data directory: it joins as a new node",
                 cluster.join(address, http),

@@ -89,14 +89,14 @@ enum Remedy {
 }
 
 /// The shards of one finding, with the wording for their number.
-struct AffectedShards {
-    ids: Vec<u64>,
-    title: String,
-    verbs: (&'static str, &'static str),
+pub(super) struct AffectedShards {
+    pub(super) ids: Vec<u64>,
+    pub(super) title: String,
+    pub(super) verbs: (&'static str, &'static str),
 }
 
 impl AffectedShards {
-    fn new(listings: &[&ShardListing]) -> Self {
+    pub(super) fn new(listings: &[&ShardListing]) -> Self {
         let ids: Vec<u64> = listings.iter().filter_map(|listing| Some(listing.shard.as_ref()?.shard_id)).collect();
         let keyspaces: std::collections::BTreeSet<String> =
             listings.iter().map(|listing| crate::text::show(listing.keyspace.as_bytes()).to_string()).collect();
@@ -106,12 +106,12 @@ impl AffectedShards {
         Self { verbs: if ids.len() == 1 { ("has", "does not run") } else { ("have", "do not run") }, ids, title }
     }
 
-    fn first(&self) -> u64 {
+    pub(super) fn first(&self) -> u64 {
         self.ids.first().copied().unwrap_or_default()
     }
 
     /// "shard 7", "shards 2 to 5".
-    fn subject(&self) -> String {
+    pub(super) fn subject(&self) -> String {
         human::shards(&self.ids)
     }
 

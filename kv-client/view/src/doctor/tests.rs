@@ -219,7 +219,7 @@ fn removal_is_never_advised_for_a_node_that_a_quorum_needs() {
     kill(&mut facts, 2);
     assert_eq!(removes(&facts), 0);
     facts.nodes[1].node.as_mut().unwrap().state = NodeState::Lost.into();
-    assert_eq!(text(&facts, "node-lost").1, ["kvctl node list"]);
+    assert_eq!(text(&facts, "node-lost").1, ["scripts/cluster start 2", "kvctl node list"]);
     assert_eq!(removes(&facts), 0);
 }
 

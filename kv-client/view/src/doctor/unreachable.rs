@@ -44,6 +44,8 @@ pub(super) fn finding_of(cluster: &ClusterState<'_>, id: u64) -> Finding {
     let remove = format!("kvctl node remove {id} --force not-drained");
     if !cluster.is_dispensable(id) {
         // The remaining nodes would have no quorum to replace it.
+        let readmit = "if its data directory still exists, start it with that: a shard needs it, so it is readmitted";
+        let found = found.help_if(is_lost && cluster.is_needed(id), readmit, cluster.start(id).1);
         return found.help_if(is_lost, "first bring back the other dead nodes", "kvctl node list");
     }
     if ids.is_empty() {

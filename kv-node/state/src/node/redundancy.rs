@@ -43,6 +43,17 @@ enum Formation {
     InProgress(&'static str),
 }
 
+impl Formation {
+    /// A joint configuration of the catalog also needs a majority of its old voters, which may be a single node.
+    fn unless_joint(self, is_joint: bool) -> Self {
+        if is_joint && self == Self::Complete {
+            Self::InProgress("the catalog has not finished a change of its voters")
+        } else {
+            self
+        }
+    }
+}
+
 /// Returns once the cluster has formed, and reports its progress under the readiness check `name` until then.
 pub(super) async fn formed(shared: &NodeShared, name: &'static str) {
     let mut version = shared.current.watch();
@@ -51,7 +62,9 @@ pub(super) async fn formed(shared: &NodeShared, name: &'static str) {
     let mut has_given_up = false;
     loop {
         let view = shared.view.load_full();
-        let check = match formation(view.catalog(), seeds_are_first_nodes(&shared.config)) {
+        let is_joint = shared.host.replica(SYSTEM_SHARD).is_some_and(|replica| replica.standing().joint);
+        let formation = formation(view.catalog(), seeds_are_first_nodes(&shared.config));
+        let check = match formation.unless_joint(is_joint) {
             Formation::Complete => return,
             Formation::AwaitsNodes => {
                 waiting_since = None;
@@ -141,6 +154,13 @@ mod tests {
             assert!(waits(&catalog(3, 3, Some(KeyspaceState::Creating)), first_nodes_run));
             assert_eq!(formation(&catalog(3, 3, Some(KeyspaceState::Ready)), first_nodes_run), Formation::Complete);
         }
+    }
+
+    #[test]
+    fn three_catalog_voters_are_not_enough_while_their_configuration_is_joint() {
+        let formed = formation(&catalog(3, 3, Some(KeyspaceState::Ready)), true);
+        assert!(matches!(formed.unless_joint(true), Formation::InProgress(_)));
+        assert_eq!(formed.unless_joint(false), Formation::Complete);
     }
 
     #[test]

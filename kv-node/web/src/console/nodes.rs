@@ -131,7 +131,7 @@ fn one(row: &Row<'_>, charts: Markup, summary: &Summary, context: &PageContext) 
     let replicas = Table::new("replicas", row.status.into_iter().flat_map(|status| &status.replicas))
         .text("Shard", |replica| shard_link(replica.shard_id))
         .text("Keyspace", |replica| known(summary.shard(replica.shard_id).map(|listing| &listing.keyspace)))
-        .text("Role", |replica| replica.role.clone())
+        .text("Role", |replica| format!("{}{}", replica.role, kv_view::shards::role_remark(replica)))
         .number("Term", human::grouped, |replica| Some(replica.term))
         .number("Applied index", human::grouped, |replica| Some(replica.applied_index))
         .number("Size", human::size_on_disk, |replica| Some(replica.data_bytes));

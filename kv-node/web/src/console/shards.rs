@@ -23,7 +23,11 @@ pub(super) const UNAVAILABLE: &str = "unavailable";
 pub(super) const UNDER_REPLICATED: &str = "under-replicated";
 
 pub(super) fn condition(listing: &ShardListing) -> (Tone, &'static str) {
-    match shards::state(listing) {
+    let state = shards::state(listing);
+    if let ("serving" | "asleep", Some(weakness)) = (state, shards::weakness(listing)) {
+        return (Tone::Warn, weakness);
+    }
+    match state {
         "serving" | "asleep" if listing.replicas.iter().any(|replica| replica.role == "down") => {
             (Tone::Warn, "replica down")
         }
@@ -42,7 +46,7 @@ pub(super) fn health(listing: &ShardListing, summary: &Summary) -> &'static str 
             voters().filter_map(|voter| shards::status_of(listing, voter)).filter(|status| !status.quarantined);
         let keyspace = summary.facts.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == shard.keyspace_id);
         let configured = keyspace.map_or(0, |keyspace| keyspace.replicas as usize);
-        !shard.creating && running.count() < configured.max(voters().count())
+        !shard.creating && running.count() < shards::empty_voters(listing).len() + configured.max(voters().count())
     };
     if condition(listing).0 == Tone::Bad {
         UNAVAILABLE
@@ -118,7 +122,11 @@ fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, context: &PageC
     ]);
     let replicas = Table::new("replicas", view.replicas)
         .text("Node", |replica| node_link(replica.node))
-        .text("Role", |replica| state(if replica.role == "down" { Tone::Bad } else { Tone::Good }, &replica.role))
+        .text("Role", |replica| match replica.empty {
+            None => state(Tone::Bad, &replica.role),
+            Some(true) => state(Tone::Warn, "empty"),
+            Some(false) => state(Tone::Good, &replica.role),
+        })
         .number("Last index", human::grouped, |replica| replica.last_index)
         .number("Applied index", human::grouped, |replica| replica.applied_index)
         .number("Lag", human::grouped, |replica| lag_of(listing, replica.replica))

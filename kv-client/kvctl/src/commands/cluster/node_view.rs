@@ -201,8 +201,10 @@ fn replica_table(replicas: &[ReplicaStatus]) -> Grid {
 }
 
 fn role(replica: &ReplicaStatus) -> Text {
+    let remark = kv_view::shards::role_remark(replica);
     match replica.role.as_str() {
         "leader" if replica.no_quorum => toned("leader, no quorum", Tone::Bad),
+        role if !remark.is_empty() => toned(format!("{role}{remark}"), Tone::Warn),
         "leader" => toned("leader", Tone::Good),
         other => toned(other, Tone::Plain),
     }

@@ -4,18 +4,25 @@
 
 use kv_proto::pb::admin::v1::{Replica, ReplicaRole, ReplicaStatus, Shard, ShardListing};
 use kv_view::human;
-use kv_view::shards::{Kinds, full_disks, full_nodes, lacks_quorum, leader_of, range, role, status_of, worst_lag};
+use kv_view::shards::{
+    Kinds, empty_voters, full_disks, full_nodes, is_joint, lacks_quorum, leader_of, range, role, role_remark,
+    status_of, weakness, worst_lag,
+};
 
 use crate::io::output::{self, Grid, Text, toned};
 use crate::io::style::{Style, Tone};
 use crate::io::values;
 
 /// Formats a replica's role, flagging a leader that has lost its quorum.
-fn role_text(listing: &ShardListing, role: &str) -> Text {
+fn role_text(listing: &ShardListing, replica: &Replica) -> Text {
+    let role = role(listing, replica);
     if role == "leader" && lacks_quorum(listing) {
         return toned("leader, no quorum", Tone::Bad);
     }
-    toned(role, role_tone(role))
+    match status_of(listing, replica).map_or("", role_remark) {
+        "" => toned(role, role_tone(role)),
+        remark => toned(format!("{role}{remark}"), Tone::Warn),
+    }
 }
 
 fn role_tone(role: &str) -> Tone {
@@ -33,10 +40,11 @@ fn leader_mark(listing: &ShardListing) -> &'static str {
 }
 
 /// Formats the replicas' nodes, as in `1* 2 3`. `*` marks the leader, `?` a leader without quorum, `+` a learner, `!` a
-/// replica that is down, and `#` a full disk that blocks writes.
+/// replica that is down, `~` a voter without data, and `#` a full disk that blocks writes.
 fn replicas(listing: &ShardListing, shard: &Shard) -> Text {
     let mut sorted: Vec<&Replica> = shard.replicas.iter().collect();
     sorted.sort_by_key(|replica| replica.node_id);
+    let empty = empty_voters(listing);
     let mut any_down = false;
     let words: Vec<String> = sorted
         .into_iter()
@@ -47,6 +55,7 @@ fn replicas(listing: &ShardListing, shard: &Shard) -> Text {
                 "leader" => leader_mark(listing),
                 "down" => "!",
                 _ if replica.role() == ReplicaRole::Learner => "+",
+                _ if empty.contains(&replica.node_id) => "~",
                 _ => "",
             };
             let disk = if full_nodes(listing).contains(&replica.node_id) { "#" } else { "" };
@@ -64,12 +73,30 @@ fn state(listing: &ShardListing) -> Text {
         "creating" => Tone::Warn,
         _ => Tone::Bad,
     };
-    toned(state, tone)
+    match weakness(listing) {
+        Some(weakness) => toned(format!("{state}, {weakness}"), if tone == Tone::Bad { tone } else { Tone::Warn }),
+        None => toned(state, tone),
+    }
+}
+
+/// Explains what empty voters and a joint configuration mean for a shard.
+fn warnings(listing: &ShardListing) -> Vec<String> {
+    let empty = empty_voters(listing);
+    let empty = (!empty.is_empty())
+        .then(|| format!("no data yet on {}, so the keys are on fewer disks than shown", human::nodes(&empty)));
+    let joint = "a change of voters is unfinished, so the shard needs a majority of the old and of the new voters";
+    empty.into_iter().chain(is_joint(listing).then(|| joint.to_owned())).collect()
 }
 
 /// Explains the marks in the NODES column. Returns `None` if only `*` occurs.
 pub(crate) fn legend(shards: &[ShardListing]) -> Option<String> {
-    let known = [("?", "leads without quorum"), ("+", "a learner"), ("!", "down"), ("#", "its disk is full")];
+    let known = [
+        ("?", "leads without quorum"),
+        ("+", "a learner"),
+        ("!", "down"),
+        ("~", "has no data yet"),
+        ("#", "its disk is full"),
+    ];
     let nodes: String = shards
         .iter()
         .map(|listing| replicas(listing, &listing.shard.clone().unwrap_or_default()).text().to_owned())
@@ -137,7 +164,9 @@ pub(crate) fn describe(listing: &ShardListing, kinds: &Kinds, style: Style) -> S
         ("State", format!("{}{}", state(listing).text(), full_disks([listing]))),
         ("Prefers", preferred.map_or_else(|| human::NOTHING.to_owned(), |replica| format!("node {}", replica.node_id))),
     ];
-    let mut text = output::facts(&facts.map(|(name, value)| (name, value, Tone::Plain)), style);
+    let mut facts = facts.map(|(name, value)| (name, value, Tone::Plain)).to_vec();
+    facts.extend(warnings(listing).into_iter().map(|warning| ("Warning", warning, Tone::Warn)));
+    let mut text = output::facts(&facts, style);
     text.push('\n');
     text.push_str(&replica_table(listing, &shard).render(style));
     text
@@ -161,7 +190,6 @@ fn replica_table(listing: &ShardListing, shard: &Shard) -> Grid {
     ]);
     for replica in &shard.replicas {
         let status = status_of(listing, replica);
-        let role = role(listing, replica);
         let lag = kv_view::shards::lag_of(listing, replica.replica_id);
         let number = |read: fn(&ReplicaStatus) -> u64| {
             Text::from(status.map_or_else(|| human::NOTHING.to_owned(), |status| human::grouped(read(status))))
@@ -170,7 +198,7 @@ fn replica_table(listing: &ShardListing, shard: &Shard) -> Grid {
             replica.node_id.into(),
             replica.replica_id.into(),
             if replica.role() == ReplicaRole::Voter { "yes" } else { "no" }.into(),
-            role_text(listing, role),
+            role_text(listing, replica),
             number(|status| status.term),
             number(|status| status.last_index),
             number(|status| status.committed_index),
@@ -241,6 +269,19 @@ mod tests {
             .into();
         let replicas = vec![leader, status(2, "follower"), status(3, "down"), status(4, "learner")];
         ShardListing { shard: Some(shard), keyspace: "default".into(), replicas }
+    }
+
+    #[test]
+    fn empty_voters_and_an_unfinished_change_of_voters_are_shown() {
+        let mut listing = listing();
+        listing.replicas[0].joint = true;
+        assert_eq!(state(&listing).text(), "serving, changing voters");
+        listing.replicas[1] = ReplicaStatus { replica_id: 2, role: "learner".into(), ..Default::default() };
+        assert_eq!(replicas(&listing, listing.shard.as_ref().unwrap()).text(), "1* 2~ 3! 4+");
+        let text = describe(&listing, &kinds(), Style::default());
+        assert!(text.contains("no data yet on node 2") && text.contains("change of voters is unfinished"), "{text}");
+        let json = to_json(&listing, &kinds());
+        assert_eq!([&json["empty_nodes"], &json["joint"]], [&json!([2]), &json!(true)]);
     }
 
     fn kinds() -> Kinds {

@@ -10,14 +10,14 @@ use kv_net::dial::{Settings, dial};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
-use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeState, ReplicaRole, ShardListing};
+use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeListing, NodeState, ReplicaRole, ShardListing};
 use kv_view::doctor::{NO_ANSWER_IN_TIME, read_only_shards};
 use kv_view::human;
 use kv_view::shards::{full_disks, lacks_quorum};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::commands::diagnose::status::{leaderless, without_quorum};
+use crate::commands::diagnose::status::{joint, leaderless, with_empty_voters, without_quorum};
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
 use crate::io::output::{Grid, Text, toned};
@@ -83,16 +83,53 @@ impl UnavailableShards {
     }
 }
 
-/// Describes the replicas that are down and the full disks of a cluster that still serves all requests.
-fn defects(degraded_shards: usize, full_nodes: &[u64]) -> Option<String> {
-    let down =
-        (degraded_shards > 0).then(|| format!("a replica is down in {}", human::count(degraded_shards, "shard")));
-    let full = match full_nodes {
-        [] => None,
-        [node] => Some(format!("the disk of node {node} is full")),
-        nodes => Some(format!("the disks of nodes {} are full", human::list(nodes))),
-    };
-    down.into_iter().chain(full).reduce(|down, full| format!("{down}, and {full}"))
+/// The defects of a cluster that may still serve all requests.
+#[derive(Clone, Debug, Default)]
+struct Defects {
+    /// The number of shards with a replica that is down.
+    degraded_shards: usize,
+    empty_voter_shards: Vec<u64>,
+    joint_shards: Vec<u64>,
+    full_nodes: Vec<u64>,
+}
+
+impl Defects {
+    fn of(shards: &[ShardListing], nodes: &[NodeListing]) -> Self {
+        let has_down_replica = |listing: &&ShardListing| listing.replicas.iter().any(|replica| replica.role == "down");
+        let statuses = nodes.iter().filter_map(|listing| listing.status.as_ref());
+        Self {
+            degraded_shards: shards.iter().filter(has_down_replica).count(),
+            empty_voter_shards: with_empty_voters(shards),
+            joint_shards: joint(shards),
+            full_nodes: statuses.filter(|status| status.read_only).map(|status| status.node_id).collect(),
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        let degraded = self.degraded_shards;
+        let down = (degraded > 0).then(|| format!("a replica is down in {}", human::count(degraded, "shard")));
+        let of = |shards: &[u64], what: &str| (!shards.is_empty()).then(|| format!("{what} {}", human::shards(shards)));
+        let empty = of(&self.empty_voter_shards, "a voter has no data yet in");
+        let joint = of(&self.joint_shards, "a change of voters is unfinished in");
+        let full = match self.full_nodes.as_slice() {
+            [] => None,
+            [node] => Some(format!("the disk of node {node} is full")),
+            nodes => Some(format!("the disks of nodes {} are full", human::list(nodes))),
+        };
+        [down, empty, joint, full].into_iter().flatten().reduce(|all, next| format!("{all}, and {next}"))
+    }
+}
+
+/// Returns whether the catalog has fewer than three voters although enough nodes answer and no operator forced that.
+fn catalog_lacks_voters(shards: &[ShardListing], nodes: &[NodeListing]) -> bool {
+    let mut descriptors = shards.iter().filter_map(|listing| listing.shard.as_ref());
+    let Some(catalog) = descriptors.find(|shard| shard.shard_id == SYSTEM_SHARD.0) else { return false };
+    let voters = catalog.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter).count();
+    if voters >= CATALOG_VOTERS || catalog.fewer_voters {
+        return false;
+    }
+    let answering = nodes.iter().filter(|listing| listing.status.is_some()).filter_map(|listing| listing.node.as_ref());
+    answering.filter(|node| node.state() == NodeState::Active).count() >= CATALOG_VOTERS
 }
 
 impl Context {
@@ -131,24 +168,10 @@ impl Context {
         Ok((response.cluster_id, response.status.unwrap_or_default().node_id))
     }
 
-    /// Returns whether the catalog has fewer than three voters although enough nodes answer and no operator forced
-    /// that.
-    async fn catalog_lacks_voters(&self, shards: &[ShardListing]) -> bool {
-        let mut descriptors = shards.iter().filter_map(|listing| listing.shard.as_ref());
-        let Some(catalog) = descriptors.find(|shard| shard.shard_id == SYSTEM_SHARD.0) else { return false };
-        let voters = catalog.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter).count();
-        if voters >= CATALOG_VOTERS || catalog.fewer_voters {
-            return false;
-        }
-        let nodes = self.nodes().await.unwrap_or_default();
-        let answering =
-            nodes.iter().filter(|listing| listing.status.is_some()).filter_map(|listing| listing.node.as_ref());
-        answering.filter(|node| node.state() == NodeState::Active).count() >= CATALOG_VOTERS
-    }
-
     /// Runs `health`.
     pub(crate) async fn health(&self) -> Result<Exit, Failure> {
-        let (probes, shards) = tokio::join!(self.probes(), self.shards("", 0));
+        let (probes, shards, nodes) = tokio::join!(self.probes(), self.shards("", 0), self.nodes());
+        let nodes = nodes.unwrap_or_default();
         check_access(&probes)?;
         if let Err(failure) = &shards
             && failure.is_access_denied()
@@ -157,7 +180,7 @@ impl Context {
         }
         let (count, unavailable, unknown) = match &shards {
             Ok(shards) => {
-                let catalog_lacks_voters = self.catalog_lacks_voters(shards).await;
+                let catalog_lacks_voters = catalog_lacks_voters(shards, &nodes);
                 (shards.len(), UnavailableShards { catalog_lacks_voters, ..UnavailableShards::of(shards) }, None)
             }
             Err(failure) => (0, UnavailableShards::default(), Some(failure.to_string())),
@@ -168,12 +191,9 @@ impl Context {
             .any(|listing| listing.shard.as_ref().is_some_and(|shard| shard.keyspace_id != SYSTEM_KEYSPACE.0));
         let answers = probes.iter().any(|probe| probe.answer.is_ok());
         let healthy = answers && unknown.is_none() && unavailable == UnavailableShards::default() && serves_data;
-        let has_down_replica = |listing: &&ShardListing| listing.replicas.iter().any(|replica| replica.role == "down");
-        let degraded = shards.iter().flatten().filter(has_down_replica).count();
-        let nodes = if healthy { self.nodes().await.unwrap_or_default() } else { Vec::new() };
-        let read_only = read_only_shards(shards.as_deref().unwrap_or_default(), &nodes);
-        let statuses = nodes.iter().filter_map(|listing| listing.status.as_ref());
-        let full: Vec<u64> = statuses.filter(|status| status.read_only).map(|status| status.node_id).collect();
+        let listed = shards.as_deref().unwrap_or_default();
+        let read_only = read_only_shards(listed, &nodes);
+        let defects = Defects::of(listed, &nodes);
         let json = json!({
             "healthy": healthy,
             "endpoints": probes.iter().map(probe_json).collect::<Vec<_>>(),
@@ -182,7 +202,9 @@ impl Context {
             "no_quorum_shards": unavailable.no_quorum,
             "read_only_shards": read_only,
             "catalog_lacks_voters": unavailable.catalog_lacks_voters,
-            "full_nodes": full,
+            "empty_voter_shards": defects.empty_voter_shards,
+            "joint_shards": defects.joint_shards,
+            "full_nodes": defects.full_nodes,
             "error": unknown,
         });
         self.output.show(json, |style| {
@@ -190,8 +212,11 @@ impl Context {
             // The exit code stays 0, because scripts wait for it before they add a node or change a setting.
             if healthy && !read_only.is_empty() {
                 verdict = read_only_verdict(read_only.len(), count, &full_disks(shards.iter().flatten()), style);
-            } else if let Some(defects) = defects(degraded, &full).filter(|_| healthy) {
+            } else if let Some(defects) = defects.describe().filter(|_| healthy) {
                 verdict += &style.paint(&format!(", but {defects}: run kvctl doctor"), Tone::Warn);
+            } else if !read_only.is_empty() {
+                let blocked = format!("full disks block the writes to {}", human::shards(&read_only));
+                verdict = format!("{}\n{verdict}", style.paint(&blocked, Tone::Bad));
             }
             format!("{}\n\n{verdict}", table(&probes).render(style))
         })?;

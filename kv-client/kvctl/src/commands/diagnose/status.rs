@@ -11,7 +11,7 @@ use std::time::Duration;
 use kv_proto::pb::admin::v1::{NodeListing, NodeState, ShardListing};
 use kv_view::human;
 use kv_view::nodes::leaders;
-use kv_view::shards::{data_bytes, lacks_quorum, leader_of};
+use kv_view::shards::{data_bytes, empty_voters, is_joint, lacks_quorum, leader_of};
 use serde_json::{Value, json};
 
 use crate::commands::cluster::node::id;
@@ -179,6 +179,8 @@ impl Context {
             leaderless: leaderless(&shards),
             no_quorum: without_quorum(&shards),
             read_only: ids(shards.iter().filter(|listing| kv_view::shards::state(listing) == "read-only")),
+            empty_voters: with_empty_voters(&shards),
+            joint: joint(&shards),
             data_bytes: shards.iter().map(data_bytes).sum(),
             running_actions: actions.len(),
             memory_storage: members.iter().find_map(|listing| kv_view::nodes::memory_storage(listing.status.as_ref()?)),
@@ -192,6 +194,8 @@ impl Context {
             "leaderless_shards": summary.leaderless,
             "no_quorum_shards": summary.no_quorum,
             "read_only_shards": summary.read_only,
+            "empty_voter_shards": summary.empty_voters,
+            "joint_shards": summary.joint,
             "data_bytes": summary.data_bytes,
             "in_memory": summary.memory_storage.is_some(),
             "running_actions": summary.running_actions,
@@ -212,6 +216,16 @@ pub(crate) fn without_quorum(shards: &[ShardListing]) -> Vec<u64> {
     ids(shards.iter().filter(|listing| lacks_quorum(listing)))
 }
 
+/// Returns the IDs of the shards with a voter that has no data yet.
+pub(crate) fn with_empty_voters(shards: &[ShardListing]) -> Vec<u64> {
+    ids(shards.iter().filter(|listing| !empty_voters(listing).is_empty()))
+}
+
+/// Returns the IDs of the shards whose change of voters is unfinished.
+pub(crate) fn joint(shards: &[ShardListing]) -> Vec<u64> {
+    ids(shards.iter().filter(|listing| is_joint(listing)))
+}
+
 fn ids<'a>(shards: impl Iterator<Item = &'a ShardListing>) -> Vec<u64> {
     let mut ids: Vec<u64> = shards.filter_map(|listing| Some(listing.shard.as_ref()?.shard_id)).collect();
     ids.sort_unstable();
@@ -227,6 +241,8 @@ struct ClusterSummary {
     leaderless: Vec<u64>,
     no_quorum: Vec<u64>,
     read_only: Vec<u64>,
+    empty_voters: Vec<u64>,
+    joint: Vec<u64>,
     data_bytes: u64,
     running_actions: usize,
     memory_storage: Option<String>,
@@ -249,6 +265,12 @@ impl ClusterSummary {
             problems.map(|(what, shards)| format!("; {what}: {}", human::shards(shards))).collect();
         if !problems.is_empty() {
             shards = (format!("{}{}", self.shards, problems.concat()), Tone::Bad);
+        }
+        for (what, ids) in [("with empty voters", &self.empty_voters), ("changing voters", &self.joint)] {
+            if !ids.is_empty() {
+                let tone = if shards.1 == Tone::Bad { Tone::Bad } else { Tone::Warn };
+                shards = (format!("{}; {what}: {}", shards.0, human::shards(ids)), tone);
+            }
         }
         let data = match self.data_bytes {
             0 => "in memory so far, or too little to estimate".to_owned(),
@@ -337,6 +359,8 @@ mod tests {
     #[test]
     fn the_summary_distinguishes_shards_without_a_leader_from_those_without_a_quorum() {
         let mut summary = ClusterSummary {
+            empty_voters: Vec::new(),
+            joint: Vec::new(),
             cluster_id: "c".into(),
             nodes: 3,
             unreachable: vec![3],
