@@ -13,6 +13,7 @@ pub mod access;
 pub mod keyspaces;
 pub mod tenants;
 pub mod nodes;
+pub mod survival;
 pub mod merges;
 pub mod splits;
 pub mod actions;

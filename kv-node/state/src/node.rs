@@ -11,6 +11,7 @@ mod audit_events;
 mod rejoin;
 pub mod catch_up;
 pub mod quorum;
+pub mod responders;
 pub mod secret_check;
 pub mod clock;
 pub mod disk_usage;

@@ -2,6 +2,8 @@
 //!
 //! Not here: the order in which seeds start (`seed_addresses`).
 
+use std::fs;
+
 use anyhow::{Result, ensure};
 use kv_client::Client;
 use kv_proto::errors::ServiceError;
@@ -9,6 +11,7 @@ use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, NodeState};
 use kv_proto::pb::raft::v1 as pb;
 use kv_proto::pb::raft::v1::peer_service_client::PeerServiceClient;
 use kv_tests::clients::admin::Admin;
+use kv_tests::clients::kvctl::expect;
 use kv_tests::clients::raw;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::cluster::{Cluster, logs};
@@ -97,4 +100,94 @@ async fn a_default_keyspace_created_before_the_last_node_joins_is_kept() -> Resu
     ensure!(client.get("early").await?.is_some(), "the key is lost");
     second.kill().await?;
     first.kill().await
+}
+
+/// Creates a keyspace whose only shard has its voters on these nodes, with one key.
+async fn create_on(cluster: &Cluster, nodes: &str) -> Result<()> {
+    let endpoints = cluster.endpoints();
+    let replicas = nodes.split(',').count().to_string();
+    expect(&endpoints, &["keyspace", "create", "shop", "--shards", "1", "--replicas", &replicas], 0).await?;
+    let shard = cluster.admin().await?.first_shard("shop").await?.to_string();
+    expect(&endpoints, &["--timeout", "60s", "shard", "change-voters", &shard, "--nodes", nodes], 0).await?;
+    expect(&endpoints, &["-k", "shop", "put", "order", "1"], 0).await.map(drop)
+}
+
+/// Exchanges a stopped node's data directory with its spare one, which is empty at first.
+fn swap_volume(node: &NodeProcess) -> Result<()> {
+    let mounted = node.data_dir();
+    let spare = mounted.with_extension("spare");
+    let held = mounted.with_extension("held");
+    fs::create_dir_all(&spare)?;
+    fs::rename(&mounted, &held)?;
+    fs::rename(&spare, &mounted)?;
+    Ok(fs::rename(&held, &spare)?)
+}
+
+async fn await_state(cluster: &Cluster, node: u64, wanted: NodeState) -> Result<()> {
+    wait::until(&format!("node {node} to be {wanted:?}"), HANG_TIMEOUT, || async {
+        let state = Admin::to(&cluster.node(1).address()).await?.node(node).await?.state();
+        ensure!(state == wanted, "it is {state:?}");
+        Ok(())
+    })
+    .await
+}
+
+async fn await_order(cluster: &Cluster) -> Result<()> {
+    let endpoint = [cluster.node(1).address()];
+    wait::until("the keyspace to serve", HANG_TIMEOUT, || expect(&endpoint, &["-k", "shop", "get", "order"], 0))
+        .await
+        .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_its_volume_waits_while_a_shard_needs_that_volume() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().nodes(3).shards(1)).await?;
+    cluster.voters(3).await?;
+    create_on(&cluster, "3").await?;
+    let start_empty = async |cluster: &mut Cluster| {
+        cluster.node_mut(3).kill().await?;
+        swap_volume(cluster.node(3))?;
+        cluster.node_mut(3).start().await?;
+        wait::until("the node to say why it waits", HANG_TIMEOUT, || async {
+            let (status, body) = http::get(&cluster.node(3).http_address(), "/readyz").await?;
+            ensure!(status == 503 && body.contains("of keyspace shop would keep 0 of 1"), "{status}: {body}");
+            Ok(())
+        })
+        .await
+    };
+    start_empty(&mut cluster).await?;
+    cluster.node_mut(3).kill().await?;
+    swap_volume(cluster.node(3))?;
+    cluster.node_mut(3).start().await?;
+    await_order(&cluster).await?;
+
+    // If the volume is really lost, deleting the keyspace lets the new node in.
+    start_empty(&mut cluster).await?;
+    expect(&[cluster.node(1).address()], &["keyspace", "delete", "shop", "--yes"], 0).await?;
+    await_state(&cluster, 3, NodeState::Removed).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_node_that_returns_is_readmitted_once_a_shard_needs_it() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().nodes(5).shards(1)).await?;
+    let endpoint = [cluster.node(1).address()];
+    cluster.voters(3).await?;
+    expect(&endpoint, &["balance", "pause"], 0).await?;
+    expect(&endpoint, &["--timeout", "60s", "shard", "change-voters", "1", "--nodes", "1,2,3"], 0).await?;
+    // No node is free to take over a replica of this shard.
+    create_on(&cluster, "1,2,3,4,5").await?;
+    cluster.node_mut(5).kill().await?;
+    let remove = ["node", "remove", "5", "--force", "not-drained", "--no-wait"];
+    wait::until("node 5 to be given up", HANG_TIMEOUT, || expect(&endpoint, &remove, 0)).await?;
+    cluster.node_mut(5).start().await?;
+    cluster.node(5).await_log("declared lost").await?;
+
+    for node in [3, 4] {
+        cluster.node_mut(node).kill().await?;
+    }
+    await_state(&cluster, 5, NodeState::Active).await?;
+    await_order(&cluster).await?;
+    cluster.start_missing().await?;
+    cluster.finish().await
 }

@@ -47,8 +47,10 @@ impl<'a> ClusterState<'a> {
         if shard.fewer_voters {
             return size(shard.voters.min(asked));
         }
-        // Before feature level SPLITS, an operator's override was recorded only in the action.
+        // Before feature level SPLITS, an operator's override was recorded only in the action. The override does not
+        // cover the voters that a later recovery has dropped.
         let last = self.records.actions.values().rfind(|action| action.shard_id == shard.shard_id);
+        let last = last.filter(|action| action.planned_epoch >= shard.recovered_epoch);
         if last.is_some_and(|action| action.state() == ActionState::Done && is_forced_by_operator(action)) {
             return 0;
         }

@@ -240,10 +240,8 @@ impl ClusterState<'_> {
     fn forget_ended(&self) -> Option<Step> {
         let ended: Vec<&Action> = self.records.actions.values().filter(|action| !runs(action)).collect();
         let surplus = ended.len().saturating_sub(ENDED_KEPT);
-        // A forced drain still needs them: see `was_forced`.
-        let needed = |action: &Action| self.state(action.from_node_id) == NodeState::Draining;
         let mut change = Change::default();
-        for action in ended.into_iter().take(surplus).filter(|action| !needed(action)) {
+        for action in ended.into_iter().take(surplus) {
             change.delete(kv_node_catalog::RecordKey::Action(action.action_id));
         }
         catalog(change, "deletes old actions")

@@ -21,6 +21,7 @@ use super::cluster_state::ClusterState;
 use super::copies::{CopySlots, STARTS_PER_ROUND_MAX, Urgency};
 use super::step::{Step, catalog};
 use crate::edits::actions::{Caller, movement, removal, voters, watch};
+use crate::edits::nodes::has_voter_elsewhere;
 use crate::edits::{BY_CHECK, BY_DRAIN, FORCE_QUORUM, replica_on, voter_nodes};
 use crate::placement::PlacementCounts;
 use crate::zones::others;
@@ -95,7 +96,7 @@ impl ClusterState<'_> {
             }
             let force = [FORCE_QUORUM.to_owned(), BY_DRAIN.to_owned()];
             let caller = Caller { force: &force, ..caller };
-            let is_forced = self.was_forced(from);
+            let is_forced = self.is_drain_forced(from) && has_voter_elsewhere(shard, from);
             return is_forced.then(|| Action { reason, ..removal(shard, from, action_id, &caller) });
         }
         if let Some(wrong) = shard.replicas.iter().find(|replica| self.is_damaged(shard, replica.replica_id)) {
@@ -205,9 +206,8 @@ impl ClusterState<'_> {
         safe.then(|| removal(shard, wrong.node_id, action_id, &Caller { force: &force, ..*caller }))
     }
 
-    /// Whether the node's drain was forced, which allows shards to continue with fewer replicas.
-    fn was_forced(&self, node: u64) -> bool {
-        let forced = |action: &Action| action.from_node_id == node && action.forced.iter().any(|name| name == BY_DRAIN);
-        self.state(node) == NodeState::Draining && self.records.actions.values().any(forced)
+    /// Whether the node is in a forced drain, which allows shards to continue with fewer replicas.
+    fn is_drain_forced(&self, node: u64) -> bool {
+        self.records.nodes.get(&node).is_some_and(|node| node.state() == NodeState::Draining && node.drain_forced)
     }
 }

@@ -38,6 +38,7 @@ use super::downtime::DowntimeTracker;
 use super::observed::Levels;
 use super::plan::plan;
 use super::world::{POLL_INTERVAL_SECONDS, SILENCE_MAX, ScriptResult, World};
+use crate::edits::survival::Responders;
 use crate::edits::{actions, balance, keyspaces, levels, merges, nodes, splits};
 
 impl World {
@@ -80,7 +81,10 @@ impl World {
         match name {
             "drain" => self.edit(nodes::drain(&records, id, &force, 5).map(|(change, ..)| (change, ())))?,
             "undrain" => _ = self.edit(nodes::undrain(&records, id, 5))?,
-            "remove" => _ = self.edit(nodes::remove(&records, id, &force, |node| self.is_up(node)))?,
+            "remove" => {
+                let responders = Responders::reachable(records.nodes.keys().copied().filter(|node| self.is_up(*node)));
+                self.edit(nodes::remove(&records, id, &force, &responders))?;
+            }
             "kill" => _ = self.dead.insert(id),
             "start" => {
                 self.dead.remove(&id);

@@ -81,7 +81,8 @@ pub fn remove_replica(records: &Records, request: &RemoveReplicaRequest, now_ms:
     let replica = replica_on(shard, request.node_id).ok_or_else(|| no_replica(shard, request.node_id))?;
     let action = removal(shard, request.node_id, 0, &caller);
     if replica.role() != ReplicaRole::Voter {
-        return start(records, shard, action, &caller);
+        // A learner's removal overrides no check. A recorded force would keep repair from adding missing voters.
+        return start(records, shard, action, &Caller { force: &[], ..caller });
     }
     let mut left = voter_nodes(shard);
     left.remove(&request.node_id);

@@ -1,35 +1,49 @@
 //! Catalog edits for the life cycle of a node: join, drain, undrain, update and remove.
+//!
+//! Invariants: a node is marked lost only if every shard keeps a majority without it, and is readmitted if a shard needs
+//! it after all. Only its removal is final, once no shard names it.
+//!
+//! Not here: which shards need a node (`survival`).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
-use kv_node_base::refusals::{refused, refused_unless_forced};
+use kv_node_base::refusals::{not_ready, refused, refused_unless_forced};
 use kv_node_catalog::change::Change;
-use kv_node_catalog::records::{Record, Records, runs};
+use kv_node_catalog::records::{Record, RecordKey, Records, runs};
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::levels::{FIRST, SPLITS};
-use kv_proto::pb::admin::v1::{Action, ActionState, Node, NodeState, UpdateNodeRequest};
+use kv_proto::pb::admin::v1::{Action, ActionState, Node, NodeState, Shard, UpdateNodeRequest};
 use kv_proto::pb::raft::v1::JoinRequest;
+use kv_proto::phrases::JOIN_REFUSED;
 use kv_proto::placement::{WEIGHT_MAX, zone_error};
 
 pub use super::actions::ended;
 use super::actions::{self, Caller};
 pub use super::node_records::state_name;
 use super::node_records::{find, is_present};
+use super::survival::{DependentShard, Responders, dependent_shard};
 use super::{
     BY_DRAIN, FORCE_NOT_DRAINED, FORCE_QUORUM, check_force, cluster, forced, levels, replica_on, require_level,
+    voter_nodes,
 };
 use crate::placement::PlacementCounts;
 use crate::zones::others;
 
+/// Retry hint for a new node that waits until no shard needs the member at its address.
+const JOIN_RETRY_BACKOFF: Duration = Duration::from_secs(1);
+
 /// Admits a new node, or updates the address of a member, which is recognized by its instance id. A new node at a
-/// member's address replaces that member, whose data is presumed gone and which is marked lost.
+/// member's address replaces that member, whose data is presumed gone and which is marked lost. The new node must wait
+/// while a shard needs that member. A lost node is readmitted only while a shard needs it.
 ///
 /// The request's zone and weight are ignored until the cluster's feature level supports them.
 pub fn join(
     records: &Records,
     request: &JoinRequest,
     token_number: &Bytes,
+    responders: &Responders,
     now_ms: u64,
 ) -> Result<(Change, Node), ServiceError> {
     let mut cluster = cluster(records)?;
@@ -63,18 +77,24 @@ pub fn join(
     let mut change = Change::default();
     let known = records.nodes.values().find(|node| node.instance_id == request.instance_id);
     let node = match known {
-        Some(node) if matches!(node.state(), NodeState::Removed | NodeState::Lost) => {
-            let id = node.node_id;
-            let state = state_name(node);
-            return Err(refused(format!("node {id} is {state}: start it with a new data directory")));
+        Some(node) if node.state() == NodeState::Removed => {
+            let why = format!(
+                "node {} is removed, and no shard has a replica on it: start it with a new data directory",
+                node.node_id
+            );
+            return Err(refused(why));
         }
-        Some(node) => Node {
-            moved_ms: if node.address == request.address { node.moved_ms } else { now_ms },
-            address: request.address.clone(),
-            http_address: request.http_address.clone(),
-            version: request.version.clone(),
-            ..node.clone()
-        },
+        Some(node) => {
+            let is_lost = node.state() == NodeState::Lost;
+            let node = if is_lost { readmit(records, node, responders, now_ms, &mut change)? } else { node.clone() };
+            Node {
+                moved_ms: if node.address == request.address { node.moved_ms } else { now_ms },
+                address: request.address.clone(),
+                http_address: request.http_address.clone(),
+                version: request.version.clone(),
+                ..node
+            }
+        }
         None => {
             let node_id = cluster.next_node_id;
             cluster.next_node_id += 1;
@@ -97,9 +117,63 @@ pub fn join(
         change.put(Record::Node(node.clone()));
     }
     if let Some(other) = replaced(records, request) {
-        change.put(Record::Node(Node { state: NodeState::Lost.into(), ..other.clone() }));
+        let other = give_up(records, other, responders, &mut change).map_err(|shard| {
+            let Node { node_id, address, .. } = other;
+            let why = format!(
+                "{JOIN_REFUSED}: this data directory is new, but node {node_id} at {address} is still needed: {shard}. \
+                 Start this node with the data directory of node {node_id}; check that its volume is mounted. If that \
+                 data is permanently lost, {}",
+                shard.remedy()
+            );
+            not_ready(why, JOIN_RETRY_BACKOFF)
+        })?;
+        change.put(Record::Node(other));
     }
     Ok((change, node))
+}
+
+/// Returns the node marked lost, unless a shard needs it: that shard can recover as long as the node can return.
+fn give_up(
+    records: &Records,
+    node: &Node,
+    responders: &Responders,
+    change: &mut Change,
+) -> Result<Node, DependentShard> {
+    if let Some(shard) = dependent_shard(records, node.node_id, responders) {
+        return Err(shard);
+    }
+    // Two nodes that are given up at the same time must not count on each other.
+    for other in records.nodes.values().filter(|other| is_present(other)) {
+        change.watch(RecordKey::Node(other.node_id));
+    }
+    Ok(Node { state: NodeState::Lost.into(), ..node.clone() })
+}
+
+/// Returns a lost node as an active one, if a shard needs it. Its replicas are still members of their Raft groups, and
+/// have forgotten nothing, so the groups see only a long outage.
+fn readmit(
+    records: &Records,
+    node: &Node,
+    responders: &Responders,
+    now_ms: u64,
+    change: &mut Change,
+) -> Result<Node, ServiceError> {
+    let id = node.node_id;
+    if dependent_shard(records, id, responders).is_none() {
+        let why = format!("node {id} is lost, and no shard needs it now: keep its data directory until it is removed");
+        return Err(refused(why));
+    }
+    // These moves may aim at the node that replaced it, which has just given the address back.
+    cancel_departures(records, id, "the node has returned", now_ms, change);
+    // `moved_ms` makes it the latest node at its address again.
+    Ok(Node { state: NodeState::Active.into(), moved_ms: now_ms, drain_forced: false, ..node.clone() })
+}
+
+/// Cancels the running actions that take replicas off a node.
+fn cancel_departures(records: &Records, node_id: u64, why: &str, now_ms: u64, change: &mut Change) {
+    for action in records.actions.values().filter(|action| runs(action) && action.from_node_id == node_id) {
+        change.put(Record::Action(ended(action, ActionState::Cancelled, why, now_ms)));
+    }
 }
 
 /// Returns the member that a joining node replaces: the latest one at the same address, if the joining node has a new
@@ -114,7 +188,7 @@ pub fn replaced<'a>(records: &'a Records, request: &JoinRequest) -> Option<&'a N
 }
 
 /// Starts draining a node. Refused if no other node can host one of its replicas, unless forced: then the shard
-/// continues with fewer replicas.
+/// continues with fewer replicas. A running drain can be forced later.
 pub fn drain(
     records: &Records,
     node_id: u64,
@@ -122,25 +196,23 @@ pub fn drain(
     now_ms: u64,
 ) -> Result<(Change, Node, Vec<Action>), ServiceError> {
     check_force(force, &[FORCE_QUORUM])?;
-    let node = find(records, node_id)?;
-    match node.state() {
-        NodeState::Active => {}
-        NodeState::Draining | NodeState::Drained => {
-            let of_node = |action: &&Action| runs(action) && action.from_node_id == node_id;
-            let actions = records.actions.values().filter(of_node).cloned().collect();
-            return Ok((Change::default(), node.clone(), actions));
-        }
+    let known = find(records, node_id)?;
+    let of_node = |action: &&Action| runs(action) && action.from_node_id == node_id;
+    let running = || records.actions.values().filter(of_node).cloned().collect();
+    let mut actions: Vec<Action> = match known.state() {
+        NodeState::Active => Vec::new(),
+        NodeState::Draining if forced(force, FORCE_QUORUM) && !known.drain_forced => running(),
+        NodeState::Draining | NodeState::Drained => return Ok((Change::default(), known.clone(), running())),
         NodeState::Lost | NodeState::Removed | NodeState::Unspecified => {
-            return Err(refused(format!("node {node_id} is {}: only an active node can be drained", state_name(node))));
+            let why = format!("node {node_id} is {}: only an active node can be drained", state_name(known));
+            return Err(refused(why));
         }
-    }
-    let mut node = node.clone();
-    node.set_state(NodeState::Draining);
+    };
+    let mut node = Node { state: NodeState::Draining.into(), drain_forced: false, ..known.clone() };
     let mut change = Change::default();
     change.put(Record::Node(node.clone()));
     let after = change.applied_to(records, kv_proto::timestamp::Timestamp(0));
     let targets = PlacementCounts::of(&after);
-    let mut started = Vec::new();
     let mut cluster = cluster(records)?;
     for shard in records.shards.values().filter(|shard| replica_on(shard, node_id).is_some()) {
         if targets.least(&others(shard, node_id), &BTreeSet::new()).is_some() {
@@ -158,20 +230,25 @@ pub fn drain(
             );
             return Err(refused_unless_forced(why, FORCE_QUORUM));
         }
-        if records.running_action(id).is_none() {
+        node.drain_forced = true;
+        if records.running_action(id).is_none() && has_voter_elsewhere(shard, node_id) {
             let force = [FORCE_QUORUM.to_owned(), BY_DRAIN.to_owned()];
             let caller = Caller { now_ms, epoch: 0, force: &force };
             let action = actions::removal(shard, node_id, cluster.next_action_id, &caller);
             cluster.next_action_id += 1;
-            change.put(Record::Action(action.clone()));
+            change.put(Record::Action(action.clone())).put(Record::Cluster(cluster.clone()));
             actions::watch(&mut change, &action);
-            started.push(action);
+            actions.push(action);
         }
     }
-    if !started.is_empty() {
-        change.put(Record::Cluster(cluster));
-    }
-    Ok((change, node, started))
+    change.put(Record::Node(node.clone()));
+    Ok((change, node, actions))
+}
+
+/// Whether a shard keeps a voter if its replica on this node is removed.
+#[must_use]
+pub fn has_voter_elsewhere(shard: &Shard, node_id: u64) -> bool {
+    voter_nodes(shard).iter().any(|voter| *voter != node_id)
 }
 
 /// Cancels a drain: the node accepts replicas again, and moves away from it are cancelled before their next step.
@@ -185,10 +262,9 @@ pub fn undrain(records: &Records, node_id: u64, now_ms: u64) -> Result<(Change, 
             return Err(refused(format!("node {node_id} is {}: it cannot be undrained", state_name(&node))));
         }
     }
+    node.drain_forced = false;
     change.put(Record::Node(node.clone()));
-    for action in records.actions.values().filter(|action| runs(action) && action.from_node_id == node_id) {
-        change.put(Record::Action(ended(action, ActionState::Cancelled, "the drain was cancelled", now_ms)));
-    }
+    cancel_departures(records, node_id, "the drain was cancelled", now_ms, &mut change);
     Ok((change, node))
 }
 
@@ -198,7 +274,7 @@ pub fn remove(
     records: &Records,
     node_id: u64,
     force: &[String],
-    alive: impl Fn(u64) -> bool,
+    responders: &Responders,
 ) -> Result<(Change, Node), ServiceError> {
     check_force(force, &[FORCE_NOT_DRAINED])?;
     let mut node = find(records, node_id)?.clone();
@@ -220,38 +296,19 @@ pub fn remove(
                 );
                 return Err(refused_unless_forced(why, FORCE_NOT_DRAINED));
             }
-            if alive(node_id) {
+            if responders.contains(node_id) {
                 return Err(refused(format!(
                     "node {node_id} was reachable just now: drain it or, if it is permanently down, try \
                          again in a few seconds"
                 )));
             }
-            check_survival(records, node_id, alive)?;
-            node.set_state(NodeState::Lost);
+            node = give_up(records, &node, responders, &mut change).map_err(|shard| {
+                refused(format!("{shard}; if the node's data is permanently lost, {}", shard.remedy()))
+            })?;
         }
     }
     change.put(Record::Node(node.clone()));
     Ok((change, node))
-}
-
-/// Refuses to mark a node lost if a shard has no live majority without it: the shard can recover as long as the node
-/// can return.
-fn check_survival(records: &Records, node_id: u64, alive: impl Fn(u64) -> bool) -> Result<(), ServiceError> {
-    for shard in records.shards.values().filter(|shard| replica_on(shard, node_id).is_some()) {
-        let is_left = |id: &u64| *id != node_id && alive(*id) && records.nodes.get(id).is_some_and(is_present);
-        let voters = super::voter_nodes(shard);
-        let left = voters.iter().filter(|id| is_left(id)).count();
-        if voters.contains(&node_id) && left * 2 <= voters.len() {
-            let id = shard.shard_id;
-            let why = format!(
-                "shard {id} would keep {left} of {} voters reachable, which is not a majority; if the node's \
-                 data is permanently lost, see `kv-node unsafe-recover`",
-                voters.len()
-            );
-            return Err(refused(why));
-        }
-    }
-    Ok(())
 }
 
 /// Sets a node's zone and placement weight.

@@ -1,3 +1,5 @@
+mod lost_nodes;
+
 use bytes::Bytes;
 use kv_node_catalog::records::Records;
 use kv_proto::errors::ServiceError;
@@ -10,6 +12,7 @@ use kv_proto::pb::admin::v1::{
 use kv_proto::pb::raft::v1::JoinRequest;
 use kv_proto::timestamp::Timestamp;
 
+use super::survival::Responders;
 use super::{actions, balance, bootstrap, keyspaces, nodes};
 
 fn one_node() -> Records {
@@ -28,14 +31,15 @@ fn request(instance: u8, address: &str) -> JoinRequest {
 }
 
 fn join(records: &Records, instance: u8, address: &str) -> (Records, Node) {
-    let (change, node) = nodes::join(records, &request(instance, address), &Bytes::new(), 7).unwrap();
+    let (change, node) =
+        nodes::join(records, &request(instance, address), &Bytes::new(), &Responders::default(), 7).unwrap();
     (change.applied_to(records, Timestamp(records.version + 1)), node)
 }
 
 #[test]
 fn joining_twice_gives_the_same_node() {
     let (records, first) = join(&one_node(), 2, "a:2");
-    let (change, second) = nodes::join(&records, &request(2, "a:2"), &Bytes::new(), 9).unwrap();
+    let (change, second) = nodes::join(&records, &request(2, "a:2"), &Bytes::new(), &Responders::default(), 9).unwrap();
     assert_eq!((first.node_id, change.is_empty()), (2, true));
     assert_eq!(first, second);
 }
@@ -45,7 +49,7 @@ fn a_join_sets_only_the_zone_and_weight_that_it_names() {
     let join = |records: &Records, zone: Option<&str>, weight| {
         let request =
             JoinRequest { zone: zone.map(str::to_owned), weight, known_feature_level: SPLITS, ..request(2, "a:2") };
-        nodes::join(records, &request, &Bytes::new(), 7)
+        nodes::join(records, &request, &Bytes::new(), &Responders::default(), 7)
     };
     let placement = |records: &Records, zone: Option<&str>, weight| {
         let (_, node) = join(records, zone, weight).unwrap();
@@ -72,10 +76,11 @@ fn a_node_that_returns_at_another_address_keeps_its_id() {
 
 #[test]
 fn a_new_instance_at_the_address_of_another_marks_that_one_lost() {
-    let (records, node) = join(&one_node(), 9, "a:1");
-    assert_eq!(node.node_id, 2);
-    assert_eq!(records.nodes[&1].state(), NodeState::Lost);
-    assert_eq!(records.nodes[&2].state(), NodeState::Active);
+    let (records, _) = join(&one_node(), 2, "a:2");
+    let (records, node) = join(&records, 9, "a:2");
+    assert_eq!(node.node_id, 3);
+    assert_eq!(records.nodes[&2].state(), NodeState::Lost);
+    assert_eq!(records.nodes[&3].state(), NodeState::Active);
 }
 
 #[test]
@@ -94,11 +99,20 @@ fn a_node_that_moves_to_the_address_of_another_does_not_replace_it() {
 fn a_removed_node_and_a_node_of_another_cluster_cannot_join() {
     let mut records = one_node();
     records.nodes.get_mut(&1).unwrap().set_state(NodeState::Removed);
-    assert!(matches!(nodes::join(&records, &request(1, "a:1"), &Bytes::new(), 7), Err(ServiceError::Refused { .. })));
+    assert!(matches!(
+        nodes::join(&records, &request(1, "a:1"), &Bytes::new(), &Responders::default(), 7),
+        Err(ServiceError::Refused { .. })
+    ));
     let foreign = JoinRequest { cluster_id: "other".into(), ..request(3, "a:3") };
-    assert!(matches!(nodes::join(&records, &foreign, &Bytes::new(), 7), Err(ServiceError::ClusterMismatch { .. })));
+    assert!(matches!(
+        nodes::join(&records, &foreign, &Bytes::new(), &Responders::default(), 7),
+        Err(ServiceError::ClusterMismatch { .. })
+    ));
     let nameless = JoinRequest { instance_id: vec![1].into(), ..request(3, "a:3") };
-    assert!(matches!(nodes::join(&records, &nameless, &Bytes::new(), 7), Err(ServiceError::Invalid { .. })));
+    assert!(matches!(
+        nodes::join(&records, &nameless, &Bytes::new(), &Responders::default(), 7),
+        Err(ServiceError::Invalid { .. })
+    ));
 }
 
 #[test]
@@ -204,12 +218,12 @@ fn a_build_without_the_feature_level_cannot_join_and_gets_the_reason() {
     // On its way: the node would end as soon as it heard of it.
     cluster.next_feature_level = FIRST + 1;
     let knows = |known_feature_level| JoinRequest { known_feature_level, ..request(2, "a:2") };
-    let refused = nodes::join(&records, &knows(0), &Bytes::new(), 7).unwrap_err().to_string();
+    let refused = nodes::join(&records, &knows(0), &Bytes::new(), &Responders::default(), 7).unwrap_err().to_string();
     assert!(
         refused.contains("supports feature levels up to 1, but the cluster needs 2: start a newer build"),
         "{refused}"
     );
-    assert!(nodes::join(&records, &knows(FIRST + 1), &Bytes::new(), 7).is_ok());
+    assert!(nodes::join(&records, &knows(FIRST + 1), &Bytes::new(), &Responders::default(), 7).is_ok());
 }
 
 fn with_keyspace(level: u32) -> Records {

@@ -43,7 +43,10 @@ fn recovery_risks(plan: &Plan<'_>) -> Vec<String> {
     }
     let mut risks = vec![
         "Acknowledged writes after these times, also parts of cross-shard transactions.".to_owned(),
-        format!("The data of {}: a lost node can rejoin only with an empty data directory.", nodes(&plan.lost_nodes)),
+        format!(
+            "The data of {}: a lost node can rejoin only as a new node, without its data.",
+            nodes(&plan.lost_nodes)
+        ),
         "The positions of watches and consumers in the recovered keyspaces.".to_owned(),
     ];
     if plan.survivors.len() > 1 {

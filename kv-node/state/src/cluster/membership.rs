@@ -19,6 +19,7 @@ use kv_node_base::identity::Identity;
 use kv_node_base::{log, version};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::raft::v1::{JoinRequest, JoinResponse};
+use kv_proto::phrases::JOIN_REFUSED;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::peers::Peers;
@@ -30,6 +31,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay between two passes over all members; short, so that nodes that start together form a cluster quickly.
 const RETRY_BACKOFF: Duration = Duration::from_millis(300);
+
+/// Replaces [`RETRY_BACKOFF`] for a node that is still told to wait after [`ROUNDS_QUIET`] rounds. Each of its requests
+/// makes the cluster ask all members for their status.
+const REFUSED_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Rounds between two log lines about waiting.
 const ROUNDS_QUIET: u32 = 20;
@@ -45,16 +50,20 @@ pub enum JoinError {
     Stopped,
 }
 
-/// Sends a join request to each address in turn until a member admits this node.
+/// Sends a join request to each address in turn until a member admits this node. `waits` receives the reason when the
+/// cluster tells the node to wait.
 pub async fn join(
     peers: &Peers,
     addresses: &[String],
     identity: &Identity,
     config: &Config,
     keyring: &Keyring,
+    waits: impl Fn(&str),
     cancel: &CancellationToken,
 ) -> Result<JoinResponse, JoinError> {
+    let mut said = String::new();
     for round in 0_u32.. {
+        let mut backoff = RETRY_BACKOFF;
         for address in &expand(addresses).await {
             failpoint!("join.ask");
             let asked = peers.join(address, request(identity, config, keyring), REQUEST_TIMEOUT);
@@ -62,13 +71,23 @@ pub async fn join(
             match answer {
                 Ok(response) => return Ok(response),
                 Err(error) if is_final(&error) => return Err(JoinError::Refused(error)),
+                // The catalog's leader has decided, so the other addresses would give the same answer.
+                Err(ServiceError::NotReady { why, .. }) if why.starts_with(JOIN_REFUSED) => {
+                    if why != said {
+                        log::info!(why, "waiting to join the cluster");
+                        waits(&why);
+                        said = why;
+                    }
+                    backoff = if round < ROUNDS_QUIET { RETRY_BACKOFF } else { REFUSED_BACKOFF };
+                    break;
+                }
                 Err(error) if round.is_multiple_of(ROUNDS_QUIET) => {
                     log::info!(address, %error, "waiting to join the cluster");
                 }
                 Err(error) => log::debug!(address, %error, "join attempt failed"),
             }
         }
-        if cancel.run_until_cancelled(tokio::time::sleep(RETRY_BACKOFF)).await.is_none() {
+        if cancel.run_until_cancelled(tokio::time::sleep(backoff)).await.is_none() {
             return Err(JoinError::Stopped);
         }
     }

@@ -147,7 +147,8 @@ impl JoinContext<'_> {
             }
         }
         self.waits("waiting to join the cluster");
-        let answer = membership::join(peers, &config.join, &identity, config, keyring, cancel).await?;
+        let waits = |why: &str| self.waits(&format!("waiting to join the cluster: {why}"));
+        let answer = membership::join(peers, &config.join, &identity, config, keyring, waits, cancel).await?;
         if answer.cluster_id.is_empty() || answer.node_id == 0 {
             let why = "the join response has no cluster id or node id".to_owned();
             return Err(JoinError::Refused(ServiceError::Foreign { code: tonic::Code::Unknown, message: why }).into());

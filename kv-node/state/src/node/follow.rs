@@ -73,7 +73,8 @@ fn catalog_check(view: &CatalogView, node: NodeId) -> Check {
         Some(NodeState::Active | NodeState::Draining | NodeState::Drained) => Check::Passed,
         Some(NodeState::Removed) => Check::Failed("removed from the cluster: stop it".to_owned()),
         Some(NodeState::Lost) => {
-            let why = "declared lost by the cluster: stop it, and start it with an empty data directory to join again";
+            let why = "declared lost by the cluster, which readmits it if a shard needs it: keep its data directory until \
+                       it is removed. To join as a new node, start it with another, empty data directory";
             Check::Failed(why.to_owned())
         }
         Some(NodeState::Unspecified) | None => Check::Warned("its copy of the catalog does not list it yet".to_owned()),
@@ -100,6 +101,7 @@ fn update_catalog_check(shared: &NodeShared, said: &mut bool) {
     {
         log::warn!(node = %shared.node(), why, "this node is no longer a member");
     }
+    *said &= check != Check::Passed;
     shared.readiness.set("catalog", check);
 }
 

@@ -199,8 +199,8 @@ impl StorageEncryption {
     fn file_key(&self, id: KeyId, salt: &[u8]) -> io::Result<(LessSafeKey, Nonce)> {
         let key = self.keys.derive(id, salt).map_err(|_| {
             io::Error::other(format!(
-                "its storage key {id} is not in the file {KEY_FILE}: put this node's file back, or start the node with \
-                 an empty data directory; nothing was changed"
+                "its storage key {id} is not in the file {KEY_FILE}: put this node's file back, or keep this \
+                 data directory and start the node with an empty one; nothing was changed"
             ))
         })?;
         let key = UnboundKey::new(&AES_256_GCM_SIV, &key).map_err(io::Error::other)?;

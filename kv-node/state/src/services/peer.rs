@@ -32,6 +32,7 @@ use kv_proto::pb::raft::v1::{
     IntroduceResponse, JoinRequest, JoinResponse, KeepTenantKeysRequest, KeepTenantKeysResponse, NodeAddress,
     ReplicaStepRequest, ReplicaStepResponse,
 };
+use kv_proto::phrases::JOIN_REFUSED;
 use kv_raft::replica::{CheckOutcome, Listing, MembershipError, ReadMode, Replica};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -42,7 +43,7 @@ use crate::cluster::membership::members;
 use crate::connections::limits::Peer;
 use crate::node::loads::led_here;
 use crate::node::status::status_since;
-use crate::node::{NodeShared, audit_handover};
+use crate::node::{NodeShared, audit_handover, responders};
 use crate::security::access::caller::{Caller, unknown};
 use crate::security::access::credentials::JoinToken;
 use crate::security::audit::trail::Trail;
@@ -136,9 +137,10 @@ impl PeerApi {
             return Err(refused(why));
         }
         self.check_address(request).await?;
+        let responders = responders::for_join(&self.shared, request).await;
         let decide = |records: &Records| {
-            let (change, node) = nodes::join(records, request, &token_number, now_ms())?;
             self.check_vacant(records, request)?;
+            let (change, node) = nodes::join(records, request, &token_number, &responders, now_ms())?;
             let after = change.applied_to(records, kv_proto::timestamp::Timestamp(0));
             let cluster_id = self.shared.cluster_id().to_owned();
             let catalog = Some(after.into_catalog());
@@ -185,7 +187,7 @@ impl PeerApi {
     async fn check_address(&self, request: &JoinRequest) -> Result<(), ServiceError> {
         let view = self.shared.view.load_full();
         let transport = self.shared.host.context().transport();
-        let is_known = view.members().any(|node| node.instance_id == request.instance_id);
+        let is_known = view.catalog().nodes.iter().any(|node| node.instance_id == request.instance_id);
         let is_there = |node: &&Node| {
             let id = NodeId(node.node_id);
             view.address(id) == Some(&request.address) && node.instance_id != request.instance_id && transport.alive(id)
@@ -428,7 +430,7 @@ fn key_store_error(error: KeyStoreError) -> ServiceError {
 }
 
 fn occupied(other: &Node) -> ServiceError {
-    let why = format!("the join is refused: node {} at its address {} is alive", other.node_id, other.address);
+    let why = format!("{JOIN_REFUSED}: node {} at its address {} is alive", other.node_id, other.address);
     not_ready(why, STEP_TIMEOUT)
 }
 

@@ -5,13 +5,12 @@
 //!
 //! Not here: updating the catalog (`cluster::controller`); the rules for a removal (kv-node-planner).
 
-use futures::future::join_all;
 use kv_node_base::refusals::not_ready;
 use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_node_planner::edits::voter_nodes;
+use kv_node_state::node::responders;
 use kv_proto::errors::ServiceError;
-use kv_proto::ids::{NodeId, ShardId};
-use kv_proto::pb::admin::v1::GetNodeStatusRequest;
+use kv_proto::ids::ShardId;
 use tokio::time::Instant;
 
 use super::{AdminApi, RETRY_DELAY};
@@ -37,18 +36,9 @@ impl AdminApi {
         Err(not_ready(why, RETRY_DELAY))
     }
 
-    /// Returns the shards of which a reachable replica is the only voter. Other nodes are not asked, because waiting
-    /// for them would use up the request's time.
+    /// Returns the shards of which a reachable replica is the only voter.
     async fn shards_with_a_sole_voter(&self) -> Vec<ShardId> {
-        let members: Vec<u64> = self.shared.view.load().members().map(|node| node.node_id).collect();
-        let request = GetNodeStatusRequest { without_sizes: true, ..Default::default() };
-        let mut queries = Vec::new();
-        for node in members {
-            if self.is_alive(node) {
-                queries.push(self.shared.peers.status(NodeId(node), request));
-            }
-        }
-        let replicas = join_all(queries).await.into_iter().flatten().flat_map(|status| status.replicas);
+        let replicas = responders::statuses(&self.shared).await.into_iter().flat_map(|status| status.replicas);
         let sole_voters = replicas.filter(|replica| replica.voter_replica_ids == [replica.replica_id]);
         sole_voters.map(|replica| ShardId(replica.shard_id)).collect()
     }

@@ -32,7 +32,8 @@ use crate::cluster::address_book::Source;
 use crate::cluster::peers::{Peers, ProbeError};
 
 /// Default advice for a process that its peers reject.
-const EMPTY_DIRECTORY_HELP: &str = "start it with an empty data directory, and it joins as a new node";
+const EMPTY_DIRECTORY_HELP: &str = "start it with the node's newest data directory; if that is lost, keep this one \
+                                    and start it with another, empty data directory, and it joins as a new node";
 
 /// Advice for two processes with the same node id that only reject each other.
 const DUPLICATE_PROCESS_HELP: &str = "stop one of the two";

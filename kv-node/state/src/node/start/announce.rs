@@ -1,6 +1,6 @@
 //! A background job that keeps this node's addresses and build version up to date in the catalog (the cluster
 //! metadata). It also stores the settings `zone` and `weight` there, once per start, so that it does not undo a later
-//! `kvctl node set`.
+//! `kvctl node set`. A node that is marked lost keeps announcing itself, because a shard may need it after all.
 //!
 //! Not here: a new node's first join (`node::enter`), finding other nodes (`cluster::membership::members`).
 
@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use kv_node_base::config::Config;
 use kv_node_base::{log, version};
+use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
-use kv_proto::pb::admin::v1::Node;
+use kv_proto::pb::admin::v1::{Node, NodeState};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -20,6 +21,9 @@ use crate::node::shared::NodeShared;
 /// Minimum interval between two announcements.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Interval between the announcements of a lost node. Each makes the cluster ask all members for their status.
+const LOST_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(3);
+
 /// Announces this node's addresses and version whenever the catalog has others. They may have changed while the node
 /// was stopped, or a process on a copy of the data directory may have announced its own before it was rejected.
 pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
@@ -27,7 +31,8 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
         let view = shared.view.load();
         let config = &shared.config;
         view.node(shared.node()).is_some_and(|node| {
-            node.address == config.advertise
+            node.state() != NodeState::Lost
+                && node.address == config.advertise
                 && node.http_address == config.http_advertise
                 && node.version == version::current()
         })
@@ -44,7 +49,16 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut is_placed = shared.config.zone.is_empty() && shared.config.weight.is_none();
     loop {
         if !is_placed || !is_known() {
-            let Some(record) = announce_once(&shared, &cancel).await else { return };
+            let record = match announce_once(&shared, &cancel).await {
+                Ok(record) => record,
+                Err(JoinError::Stopped) => return,
+                Err(JoinError::Refused(error)) => {
+                    if cancel.run_until_cancelled(await_retry(&shared, &error)).await.is_none() {
+                        return;
+                    }
+                    continue;
+                }
+            };
             // An older leader or feature level ignores both settings. The upgrade changes the catalog, which ends the
             // wait below.
             is_placed |= has_placement(&record, &shared.config);
@@ -58,33 +72,40 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
     }
 }
 
+/// Returns when a refused node should announce itself again, which only a lost node does.
+async fn await_retry(shared: &NodeShared, refusal: &ServiceError) {
+    let state = || shared.view.load().node(shared.node()).map(Node::state);
+    let was_lost = state() == Some(NodeState::Lost);
+    // An outdated catalog catches up meanwhile.
+    sleep(LOST_ANNOUNCE_INTERVAL).await;
+    if !was_lost && state() != Some(NodeState::Lost) {
+        log::error!(error = %refusal, "the cluster refuses this node");
+    }
+    while state() != Some(NodeState::Lost) {
+        sleep(LOST_ANNOUNCE_INTERVAL).await;
+    }
+}
+
 /// Whether a node's record has the configured zone and weight.
 fn has_placement(record: &Node, config: &Config) -> bool {
     (config.zone.is_empty() || record.zone == config.zone) && config.weight.is_none_or(|weight| weight == record.weight)
 }
 
 /// Sends one announcement. Returns this node's record if the cluster accepted it.
-async fn announce_once(shared: &NodeShared, cancel: &CancellationToken) -> Option<Node> {
+async fn announce_once(shared: &NodeShared, cancel: &CancellationToken) -> Result<Node, JoinError> {
     let addresses: Vec<String> = {
         let view = shared.view.load();
         let own = [shared.config.advertise.clone()];
         let members = view.members().filter_map(|node| view.address(NodeId(node.node_id)));
         members.map(str::to_owned).chain(shared.config.join.iter().cloned()).chain(own).collect()
     };
-    match membership::join(&shared.peers, &addresses, &shared.identity, &shared.config, &shared.keyring, cancel).await {
-        Ok(answer) => {
-            let nodes = answer.catalog.as_ref().map(|catalog| catalog.nodes.as_slice()).unwrap_or_default();
-            let record = nodes.iter().find(|node| node.node_id == answer.node_id).cloned().unwrap_or_default();
-            if let Some(catalog) = answer.catalog {
-                shared.current.publish(catalog).await;
-            }
-            log::info!(address = shared.config.advertise, "announced this node's address to the cluster");
-            Some(record)
-        }
-        Err(JoinError::Stopped) => None,
-        Err(JoinError::Refused(error)) => {
-            log::error!(%error, "the cluster refuses this node");
-            None
-        }
+    let NodeShared { peers, identity, config, keyring, .. } = shared;
+    let answer = membership::join(peers, &addresses, identity, config, keyring, |_| (), cancel).await?;
+    let nodes = answer.catalog.as_ref().map(|catalog| catalog.nodes.as_slice()).unwrap_or_default();
+    let record = nodes.iter().find(|node| node.node_id == answer.node_id).cloned().unwrap_or_default();
+    if let Some(catalog) = answer.catalog {
+        shared.current.publish(catalog).await;
     }
+    log::info!(address = config.advertise, "announced this node's address to the cluster");
+    Ok(record)
 }
