@@ -170,7 +170,8 @@ async fn a_node_without_its_volume_waits_while_a_shard_needs_that_volume() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_node_that_returns_is_readmitted_once_a_shard_needs_it() -> Result<()> {
-    let mut cluster = Cluster::start(Settings::default().nodes(5).shards(1)).await?;
+    let settings = Settings::default().nodes(5).shards(1).expect("this node is no longer a member");
+    let mut cluster = Cluster::start(settings).await?;
     let endpoint = [cluster.node(1).address()];
     cluster.voters(3).await?;
     expect(&endpoint, &["balance", "pause"], 0).await?;

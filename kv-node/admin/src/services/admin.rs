@@ -31,10 +31,8 @@ use kv_node_base::time::now_ms;
 use kv_node_base::version;
 use kv_node_catalog::records::runs;
 use kv_node_catalog::{CatalogView, Records};
-use kv_node_planner::edits::survival::Responders;
 use kv_node_planner::edits::{actions, keyspaces, levels, nodes};
 use kv_node_state::node::NodeShared;
-use kv_node_state::node::responders;
 use kv_node_state::node::status::node_status;
 use kv_node_state::services::peer::lost;
 use kv_proto::errors::ServiceError;
@@ -253,13 +251,7 @@ impl AdminService for AdminApi {
     }
 
     async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<Response<RemoveNodeResponse>, Status> {
-        let node_id = request.get_ref().node_id;
-        let responders = if request.get_ref().force.is_empty() {
-            Responders::default()
-        } else {
-            self.await_recorded_recoveries(node_id, until(&request)).await?;
-            responders::for_removal(&self.shared, node_id).await
-        };
+        let responders = self.responders_for_removal(request.get_ref(), until(&request)).await?;
         let decide = |records: &Records, message: &RemoveNodeRequest| {
             let (change, node) = nodes::remove(records, message.node_id, &message.force, &responders)?;
             Ok((change, RemoveNodeResponse { node: Some(node), ..Default::default() }))

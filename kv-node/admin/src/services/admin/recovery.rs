@@ -7,17 +7,32 @@
 
 use kv_node_base::refusals::not_ready;
 use kv_node_catalog::{CatalogView, ShardInfo};
+use kv_node_planner::edits::survival::Responders;
 use kv_node_planner::edits::voter_nodes;
 use kv_node_state::node::responders;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
+use kv_proto::pb::admin::v1::RemoveNodeRequest;
 use tokio::time::Instant;
 
 use super::{AdminApi, RETRY_DELAY};
 
 impl AdminApi {
+    /// Returns the evidence for a removal, which only a forced one needs.
+    pub(super) async fn responders_for_removal(
+        &self,
+        request: &RemoveNodeRequest,
+        until: Instant,
+    ) -> Result<Responders, ServiceError> {
+        if request.force.is_empty() {
+            return Ok(Responders::default());
+        }
+        self.await_recorded_recoveries(request.node_id, until).await?;
+        Ok(responders::for_removal(&self.shared, request.node_id).await)
+    }
+
     /// Waits while the catalog wrongly shows that a recovered shard needs `node` for a quorum.
-    pub(super) async fn await_recorded_recoveries(&self, node: u64, until: Instant) -> Result<(), ServiceError> {
+    async fn await_recorded_recoveries(&self, node: u64, until: Instant) -> Result<(), ServiceError> {
         let needs_node = |shard: &ShardInfo| {
             let voters = voter_nodes(&shard.descriptor);
             voters.contains(&node) && voters.iter().filter(|voter| self.is_alive(**voter)).count() * 2 <= voters.len()
