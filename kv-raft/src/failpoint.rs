@@ -15,8 +15,13 @@
 pub use actions::{enable, is_enabled, reach, returned_text};
 
 /// Declares a failpoint. With an error argument, the action `return` makes the enclosing function return that error.
+/// With `await`, it is also a [`stall_point!`](crate::stall_point).
 #[macro_export]
 macro_rules! failpoint {
+    ($name:literal, await $(, $shard:expr)?) => {
+        $crate::failpoint!($name);
+        $crate::stall_point!($name $(, $shard)?);
+    };
     ($name:literal) => {
         #[cfg(feature = "failpoints")]
         {
@@ -33,6 +38,26 @@ macro_rules! failpoint {
             }
         }
     };
+}
+
+/// A point in async code at which the simulation may stall the task. The simulation has one thread, so a failpoint in
+/// synchronous code gets a stall point of the same name at the enclosing await.
+#[cfg(feature = "sim")]
+#[macro_export]
+macro_rules! stall_point {
+    ($name:literal) => {
+        $crate::simulated::stall($name, None).await
+    };
+    ($name:literal, $shard:expr) => {
+        $crate::simulated::stall($name, Some($shard)).await
+    };
+}
+
+/// A point at which the simulation may stall the task. It compiles to nothing in this build.
+#[cfg(not(feature = "sim"))]
+#[macro_export]
+macro_rules! stall_point {
+    ($name:literal $(, $shard:expr)?) => {};
 }
 
 /// A failpoint that simulates a bug: with the action `return(TEXT)` it panics if the `Debug` form of `$subject`

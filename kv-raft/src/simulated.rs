@@ -1,5 +1,5 @@
 //! Hooks for the deterministic simulation (the feature `sim`). Nodes report events to one [`World`], which supplies disk
-//! delays, compaction backlogs and clock offsets.
+//! delays, stalls, compaction backlogs and clock offsets.
 //!
 //! Invariants: an event is reported immediately, on the thread that caused it; the hooks do not change a node's logic.
 //!
@@ -9,7 +9,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use kv_proto::ids::{ReplicaId, ShardId};
+use kv_proto::key_range::KeyRange;
 
+use crate::admin_command::AdminCommand;
 use crate::command::Replies;
 use crate::types::{Entry, LogId, Membership, SnapshotMeta, Vote};
 
@@ -42,9 +44,22 @@ pub enum Event<'a> {
         replica: ReplicaId,
         /// The last entry its data holds.
         applied: Option<LogId>,
+        /// Its key range.
+        range: &'a KeyRange,
     },
-    /// A split created the shard with this membership.
-    Born(&'a Membership),
+    /// A split created this replica of the shard, with this membership.
+    Born(ReplicaId, &'a Membership),
+    /// An entry that may change the shard's key range was applied. [`Event::Applied`] follows.
+    Reshaped {
+        /// The entry.
+        entry: LogId,
+        /// Its command.
+        admin: &'a AdminCommand,
+        /// The range before the entry.
+        before: &'a KeyRange,
+        /// The range after the entry.
+        after: &'a KeyRange,
+    },
     /// An entry was applied.
     Applied {
         /// The entry.
@@ -105,6 +120,8 @@ pub trait World: Send + Sync {
     fn read_begins(&self, shard: ShardId) -> u64;
     /// Returns the disk latency of the current node at `step`.
     fn delay(&self, step: Disk) -> Duration;
+    /// Returns how long the current task stalls at a [`stall_point!`](crate::stall_point).
+    fn stall(&self, point: &'static str, shard: Option<ShardId>) -> Option<Duration>;
     /// Returns how far the current node's wall clock is ahead, in milliseconds.
     fn clock_offset_ms(&self) -> i64;
     /// Returns by how much the current node's periodic timers are shifted, as those of separate processes are.
@@ -141,6 +158,13 @@ pub(crate) fn read_begins(shard: ShardId) -> u64 {
 pub(crate) async fn disk(step: Disk) {
     if let Some(world) = WORLD.get() {
         tokio::time::sleep(world.delay(step)).await;
+    }
+}
+
+/// Waits for as long as the simulation stalls this point. Called by [`stall_point!`](crate::stall_point).
+pub async fn stall(point: &'static str, shard: Option<ShardId>) {
+    if let Some(duration) = WORLD.get().and_then(|world| world.stall(point, shard)) {
+        tokio::time::sleep(duration).await;
     }
 }
 

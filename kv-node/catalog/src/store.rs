@@ -102,7 +102,7 @@ async fn propose(replica: &Replica, base: &Records, change: &Change) -> Result<u
     if change.is_empty() {
         return Ok(base.version);
     }
-    failpoint!("catalog.change");
+    failpoint!("catalog.change", await);
     match replica.propose(encode(base, change)).await.map_err(propose_error)? {
         Reply::Written { commit, .. } => Ok(commit.0),
         Reply::Refused { .. } => Err(StoreError::Changed),

@@ -260,6 +260,7 @@ impl DataEngine {
     /// Makes all applied entries durable. Returns the durable log id of each shard that has applied an entry.
     pub async fn flush(&self) -> Result<BTreeMap<ShardId, LogId>, DataError> {
         let engine = self.clone();
+        crate::stall_point!("data.flush");
         let flushed = crate::blocking::spawn_blocking(move || engine.flush_now()).await;
         flushed.unwrap_or_else(|stopped| Err(DataError::Failed(stopped.to_string())))
     }

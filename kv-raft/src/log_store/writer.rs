@@ -137,6 +137,7 @@ impl Writer {
             match shared.queue.gather().await {
                 WriterTask::Batch(changes) => {
                     let timed = needs_sync(&changes).then(|| shared.sync_time.begin());
+                    crate::stall_point!("log.write");
                     disk(Disk::BeforeWrite).await;
                     let result = self.write_all(&changes);
                     disk(Disk::BeforeAnswer).await;

@@ -71,7 +71,7 @@ impl Replica {
         self.context.count_log_bytes(batch.as_bytes().len());
         let begun = Instant::now();
         let (responder, committed, completed) = ProgressResponder::new();
-        failpoint!("replica.propose");
+        failpoint!("replica.propose", await);
         if let Err(fatal) = self.raft.client_write_ff(batch, Some(responder)).await {
             // Raft stopped before it accepted the entry.
             return Err(if self.stopping.is_cancelled() {

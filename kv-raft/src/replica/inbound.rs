@@ -135,7 +135,7 @@ impl Replica {
             self.delay_campaign(self.context.timing.election_min);
         }
         let response = self.raft.append_entries(request).await.map_err(|e| e.to_string())?;
-        failpoint!("replica.appended");
+        failpoint!("replica.appended", await);
         Ok(transport::encode_appended(&response))
     }
 
@@ -149,7 +149,7 @@ impl Replica {
             // Wait for the winner's first heartbeat as long as for any later one. openraft waits only half as long.
             self.delay_campaign(self.context.timing.election_max * 2);
         }
-        failpoint!("replica.voted");
+        failpoint!("replica.voted", await);
         Ok(transport::encode_vote_response(&response))
     }
 

@@ -61,7 +61,7 @@ impl Replica {
             return Err(MembershipError::Refused(format!("the clock of node {node} is far from the leader's")));
         }
         tracing::info!(shard = %self.shard, %to, "transferring leadership");
-        failpoint!("membership.transfer_leader");
+        failpoint!("membership.transfer_leader", await);
         let handed_over = timeout(self.transfer_timeout(node), self.hand_over(to, node));
         let result = self.without_proposals(handed_over).await.unwrap_or(Err(MembershipError::OutcomeUnknown));
         if let Err(error) = &result {

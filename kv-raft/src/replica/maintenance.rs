@@ -102,7 +102,7 @@ fn has_unflushed_entries(replica: &Replica) -> bool {
 /// Makes the applied data durable and notifies openraft, so that the logs can be purged.
 pub(super) async fn flush_once(shared: &Shared) -> Result<(), String> {
     let flushed = shared.data.flush().await.map_err(|e| e.to_string())?;
-    failpoint!("purge.flushed");
+    failpoint!("purge.flushed", await);
     for (shard, applied) in flushed {
         let Some(replica) = shared.replica(shard) else { continue };
         if replica.durable.fetch_max(applied.index, Ordering::AcqRel) < applied.index {

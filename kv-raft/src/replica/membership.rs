@@ -41,7 +41,7 @@ impl Replica {
             return Err(MembershipError::Refused(format!("node {node} holds another replica of the shard")));
         }
         tracing::info!(shard = %self.shard, %replica, %node, "adding a learner");
-        failpoint!("membership.add_learner");
+        failpoint!("membership.add_learner", await);
         self.changed(self.raft.add_learner(replica.0, Member { node: node.0 }, false).await)
     }
 
@@ -76,7 +76,7 @@ impl Replica {
         }
         tracing::info!(shard = %self.shard, from = ?now, to = ?voters, "changing the voters");
         let voters: BTreeSet<u64> = voters.into_iter().map(|replica| replica.0).collect();
-        failpoint!("membership.change_voters");
+        failpoint!("membership.change_voters", await);
         self.changed(self.raft.change_membership(voters, false).await)
     }
 

@@ -57,7 +57,7 @@ impl Replica {
                 return Err(MembershipError::Busy);
             }
             let _rest = self.rest().await?;
-            failpoint!("merge.freeze");
+            failpoint!("merge.freeze", await, self.shard);
             self.commit_admin(&AdminCommand::Freeze { range_epoch }).await?;
         }
         Err(MembershipError::Busy)
@@ -78,7 +78,7 @@ impl Replica {
         let admin = AdminCommand::absorbing(piece)
             .ok_or_else(|| MembershipError::Refused("cannot decode the merge piece".to_owned()))?;
         self.confirmed_status().await?;
-        failpoint!("merge.absorb");
+        failpoint!("merge.absorb", await);
         self.commit_admin(&admin).await?;
         let (range, _) = self.range().map_err(|_| MembershipError::Stopped)?;
         Ok(range.end().clone())

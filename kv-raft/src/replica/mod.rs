@@ -197,9 +197,9 @@ impl Replica {
         if shared.replica(shard).is_some() {
             return Err(StartError::Running(shard));
         }
-        failpoint!("replica.start");
+        failpoint!("replica.start", await);
         let (record, created) = open_data(&shared.data, &spec).await?;
-        failpoint!("replica.data_opened");
+        failpoint!("replica.data_opened", await);
         let is_new = created || (record.is_new_split_child() && !shared.log.shards().contains_key(&shard));
         let mut store = open_log(&shared.log, &record).await?;
         let mut first_leader = None;
@@ -360,7 +360,7 @@ impl Replica {
         let data = self.context.data.clone();
         let shard = self.shard;
         spawn_blocking(move || data.destroy(shard)).await.map_err(|e| StartError::Consensus(e.to_string()))??;
-        failpoint!("replica.destroy");
+        failpoint!("replica.destroy", await);
         self.context.log.destroy(shard).await?;
         tracing::info!(%shard, replica = %self.replica, "replica destroyed");
         Ok(())

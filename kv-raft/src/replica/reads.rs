@@ -261,7 +261,7 @@ impl Replica {
                 std::mem::take(&mut round.waiting)
             };
             self.context.metrics.read_rounds.inc();
-            failpoint!("replica.read_round");
+            failpoint!("replica.read_round", await);
             let _grouped = groups.map(|groups| groups.join(readers.len(), false));
             let confirmed = match witness {
                 ReadIndexSource::Quorum => self.ask_quorum().await,

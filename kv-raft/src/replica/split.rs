@@ -54,7 +54,7 @@ impl Replica {
                 return Err(MembershipError::Busy);
             }
             let _rest = self.rest().await?;
-            failpoint!("split.propose");
+            failpoint!("split.propose", await, self.shard);
             let key = key.to_vec();
             let leader = self.replica.0;
             let split = Split { key, child: child.0, range_epoch, leader };

@@ -137,8 +137,9 @@ impl DataEngine {
         #[cfg(feature = "sim")]
         {
             let replica = core.replica_state().replica;
-            let applied = core.replica_state().progress().applied;
-            crate::simulated::saw(shard, crate::simulated::Event::Loaded { replica, applied });
+            let progress = core.replica_state().progress();
+            let loaded = crate::simulated::Event::Loaded { replica, applied: progress.applied, range: &progress.range };
+            crate::simulated::saw(shard, loaded);
         }
         let core = Arc::new(Mutex::new(core));
         Ok(StateMachine { shard, core, log, metrics, checks: None, needed: PinSet::default(), is_left: Arc::default() })
@@ -221,16 +222,16 @@ impl StateMachine {
         let started = Instant::now();
         failpoint!("apply.wait");
         self.log.wait_durable(last).await?;
-        failpoint!("apply.write");
+        failpoint!("apply.write", await, self.shard);
         let mut replies = self.decide_and_write(&entries, bytes).await?;
         while let Some(rest @ [_, ..]) = entries.get(replies.len()..) {
             replies.extend(self.decide_and_write(rest, bytes).await?);
         }
-        failpoint!("apply.reply");
         #[cfg(feature = "sim")]
         for ((entry, _), replies) in entries.iter().zip(&replies) {
             crate::simulated::saw(self.shard, crate::simulated::Event::Applied { entry, replies });
         }
+        failpoint!("apply.reply", await);
         for ((_, responder), replies) in entries.into_iter().zip(replies) {
             if let Some(responder) = responder {
                 responder.send(replies);
@@ -250,10 +251,24 @@ impl StateMachine {
     ) -> io::Result<()> {
         self.log.wait_durable(entry.log_id.index).await?;
         let log_id = entry.log_id;
-        self.blocking(move |core| core.change_range(log_id, stamp, &admin)).await?;
+        crate::stall_point!("split.write", self.shard);
+        self.blocking(move |core| {
+            #[cfg(feature = "sim")]
+            let before = core.replica_state().progress();
+            core.change_range(log_id, stamp, &admin)?;
+            #[cfg(feature = "sim")]
+            {
+                let (before, after) = (&before.range, &core.replica_state().progress().range);
+                let event = crate::simulated::Event::Reshaped { entry: log_id, admin: &admin, before, after };
+                crate::simulated::saw(core.replica_state().shard, event);
+            }
+            Ok(())
+        })
+        .await?;
         let replies = Replies::default();
         #[cfg(feature = "sim")]
         crate::simulated::saw(self.shard, crate::simulated::Event::Applied { entry: &entry, replies: &replies });
+        crate::stall_point!("split.written");
         if let Some(responder) = responder {
             responder.send(replies);
         }
@@ -377,6 +392,7 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
         // would be ahead of a diverged log, and the replica could not start.
         self.log.wait_written().await?;
         let expected = meta.clone();
+        crate::stall_point!("snapshot.ingest");
         self.blocking(move |core| core.install(&expected, received)).await?;
         #[cfg(feature = "sim")]
         crate::simulated::saw(self.shard, crate::simulated::Event::Installed(meta));
@@ -389,6 +405,7 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
             return Ok(None);
         }
         let needed = self.needed.clone();
+        crate::stall_point!("snapshot.view");
         let taken =
             self.blocking(move |core| Ok(SnapshotView::take(core.engine(), core.replica_state())?.needing(&needed)));
         taken.await.map(|view| Some(view.into()))

@@ -140,7 +140,7 @@ impl Core {
             return Ok(None);
         }
         #[cfg(feature = "sim")]
-        crate::simulated::saw(shard, crate::simulated::Event::Born(membership));
+        crate::simulated::saw(shard, crate::simulated::Event::Born(replica, membership));
         let split_origin = SplitOrigin {
             parent: replica_state.shard,
             range_epoch: parent.range_epoch,

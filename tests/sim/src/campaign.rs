@@ -22,7 +22,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::plan::{FULL, Plan, RESETS, Shape};
+use crate::plan::{FULL, Plan, STALLS, Shape};
 use crate::{run, workloads};
 
 /// The environment variable with the seed of a simulated process; see libc.c.
@@ -85,7 +85,7 @@ pub(crate) fn main() -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Some("campaign") if arguments.len() > 2 => {
-            let lowest = if std::env::var_os(BASIC).is_some() { RESETS } else { RESETS + FULL };
+            let lowest = if std::env::var_os(BASIC).is_some() { STALLS } else { STALLS + FULL };
             let campaign = Campaign::fresh(lowest, number(1, 0)?, number(2, 1)?);
             let seeds = number(3, 0)?;
             Campaign { seeds: if seeds == 0 { u64::MAX } else { seeds }, ticks: number(4, TICKS)?, ..campaign }.run()
@@ -94,7 +94,7 @@ pub(crate) fn main() -> Result<ExitCode> {
             let name = arguments.get(1).map_or("", String::as_str);
             let digit = Shape::digit(name).with_context(|| format!("there is no shape {name}"))?;
             // Seeds that are not full have only the faults of their shape, and so reach its bugs sooner.
-            let fresh = Campaign::fresh(RESETS, number(2, 0)?, number(3, 1)?);
+            let fresh = Campaign::fresh(STALLS, number(2, 0)?, number(3, 1)?);
             Campaign { first: fresh.first / 10 * 10 + digit, step: 10, until_failure: true, ..fresh }.run()
         }
         _ => bail!(USAGE),
@@ -109,7 +109,7 @@ fn first_fresh_seed(lowest: u64) -> u64 {
 fn cover_candidates(set: u64) -> Result<Vec<Plan>> {
     let turn = usize::try_from((kv_tier::seed() + set) % COVER_SHAPES.len() as u64)?;
     let digit = COVER_SHAPES.get(turn).and_then(|name| Shape::digit(name)).context("a shape to cover is unknown")?;
-    let first = first_fresh_seed(RESETS + FULL).div_ceil(10) + set * COVER_CANDIDATES;
+    let first = first_fresh_seed(STALLS + FULL).div_ceil(10) + set * COVER_CANDIDATES;
     Ok((first..first + COVER_CANDIDATES).map(|tens| Plan::draw(tens * 10 + digit, TICKS)).collect())
 }
 
@@ -310,7 +310,7 @@ impl Campaign {
         if let Some(name) = total.idle_workload() {
             bail!("no operation of workload {name} succeeded in any seed");
         }
-        let must_cover = self.first >= RESETS + FULL && self.ticks >= TICKS && total.seeds >= COVERING_SEEDS;
+        let must_cover = self.first >= STALLS + FULL && self.ticks >= TICKS && total.seeds >= COVERING_SEEDS;
         if must_cover && let Some(name) = total.missing_path() {
             bail!("no seed had any {name}, so the campaign did not test that code path");
         }

@@ -3,13 +3,15 @@
 //! To add a kind of fault, name it in `plan`, start it in `Faults::begin`, and add an [`End`] that undoes it. It must
 //! end by itself or in `Faults::heal`, which ends all faults.
 //!
-//! Multi-step faults that react to the cluster are in `scenarios`.
+//! Multi-step faults that react to the cluster are in `scenarios`, and faults that follow an event in
+//! `reactions`.
 //!
 //! Invariants: every fault ends. After healing, only the nodes' own state shows that there were faults.
 //!
 //! Not here: the kinds of faults of a seed (plan); the data that a crash loses (kv-raft, simulated).
 
 mod scenarios;
+mod reactions;
 mod copies;
 mod required;
 mod resets;
@@ -22,7 +24,7 @@ use std::time::Duration;
 
 use kv_proto::ids::ShardId;
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom as _;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::{Notify, mpsc};
 use turmoil::Sim;
@@ -33,8 +35,10 @@ use self::network::Network;
 use self::required::Required;
 use self::resets::ResetScope;
 use self::scenarios::Scenario;
+use crate::focus::Reaction;
 use crate::node::{self, name};
 use crate::plan::Kind;
+use crate::stalls::Sighting;
 use crate::workloads;
 use crate::world::World;
 
@@ -68,6 +72,8 @@ enum End {
     Clock(usize),
     Drift(usize),
     Undrain(u64),
+    /// Gives a shard its voters back.
+    Voters(u64, Vec<u64>),
     ResumeClients,
 }
 
@@ -86,6 +92,9 @@ pub(crate) struct Faults {
     act: Option<Scenario>,
     copied: Option<Copied>,
     required: Option<Required>,
+    /// The reactions that have yet to start, with their times.
+    reactions: Vec<(u64, Reaction, Sighting)>,
+    pub(crate) reaction_count: u64,
     /// Whether a disk has been lost permanently. A second loss could destroy a quorum.
     has_lost: bool,
     /// Whether the first fault is a restart of all nodes, most of them with the newest build.
@@ -109,6 +118,8 @@ impl Faults {
             act: None,
             copied: None,
             required: None,
+            reactions: Vec::new(),
+            reaction_count: 0,
             has_lost: false,
             is_upgrade_due: world.plan.upgrades && !world.plan.is_full(),
             orders,
@@ -126,6 +137,9 @@ impl Faults {
         }
         self.act(sim, now);
         self.copied(sim, now);
+        if let Some(focus) = self.world.plan.focus {
+            self.react(sim, now, focus);
+        }
         if self.world.plan.is_full() {
             self.begin_required(sim, now);
         }
@@ -167,6 +181,8 @@ impl Faults {
             }
         }
         self.act = None;
+        self.reactions.clear();
+        self.world.state.lock().stalls.take_sightings();
         self.network.heal();
         self.end_copied(sim);
         self.world.state.lock().only_reads = false;
@@ -325,6 +341,7 @@ impl Faults {
             }
             Kind::Transfer => return self.transfer(),
             Kind::Move => return self.relocate(),
+            Kind::Voters => return self.change_voters(now),
             Kind::Split => {
                 let Some((shard, ..)) = self.shard() else { return false };
                 self.order(AdminCall::Split { shard });
@@ -378,6 +395,7 @@ impl Faults {
             End::Clock(node) => self.update_machine(node, |machine_state| machine_state.clock_ms = 0),
             End::Drift(node) => self.update_machine(node, |machine_state| machine_state.drift = 0),
             End::Undrain(node) => self.order(AdminCall::Undrain { node }),
+            End::Voters(shard, nodes) => self.order(AdminCall::ChangeVoters { shard, nodes }),
             End::ResumeClients => self.world.state.lock().silent = false,
         }
     }
@@ -467,6 +485,18 @@ impl Faults {
             return false;
         };
         self.order(AdminCall::Move { shard, from, to });
+        true
+    }
+
+    /// Gives a shard more or fewer voters, and later the previous ones.
+    fn change_voters(&mut self, now: u64) -> bool {
+        let Some((shard, holds, others)) = self.shard() else { return false };
+        let mut nodes = holds.clone();
+        nodes.shuffle(&mut self.rng);
+        nodes.extend(others);
+        nodes.truncate(self.rng.random_range(1..=nodes.len().max(1)));
+        self.order(AdminCall::ChangeVoters { shard, nodes });
+        self.after(now, 1_000..4_000, End::Voters(shard, holds));
         true
     }
 

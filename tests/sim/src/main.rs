@@ -27,8 +27,10 @@ mod node;
 mod world;
 
 mod oracle;
+mod stalls;
 
 mod plan;
+mod focus;
 
 fn main() -> anyhow::Result<std::process::ExitCode> {
     campaign::main()

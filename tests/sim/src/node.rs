@@ -206,15 +206,28 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
         () = stop.notified() => Ended::Stopped,
     };
     let limit = config.shutdown_timeout;
-    tokio::time::timeout(limit, listen::stop(node_running, &listeners))
-        .await
-        .map_err(|_| format!("it did not stop within {limit:?}"))?;
+    tokio::select! {
+        biased;
+        _ = listen::stop(node_running, &listeners) => {}
+        () = sleep_past_stalls(world, limit) => return Err(format!("it did not stop within {limit:?}")),
+    }
     if matches!(ended, Ended::Stopped)
         && let Some(machine_state) = world.state.lock().machine_states.get_mut(node)
     {
         machine_state.stopped = true;
     }
     Ok(ended)
+}
+
+/// Sleeps for `duration`, and until that long after the last stall has ended.
+async fn sleep_past_stalls(world: &World, duration: Duration) {
+    let mut left = duration;
+    while !left.is_zero() {
+        tokio::time::sleep(left).await;
+        let state = world.state.lock();
+        left =
+            (Duration::from_millis(state.stalls.last_end) + duration).saturating_sub(Duration::from_millis(state.now));
+    }
 }
 
 fn serves_etcd(world: &World) -> bool {

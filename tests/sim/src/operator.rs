@@ -23,6 +23,7 @@ use rand::seq::IteratorRandom as _;
 use tokio::time::sleep;
 
 use crate::environment::connect;
+use crate::focus::Focus;
 use crate::plan::RANGE_KEYSPACE;
 use crate::world::World;
 
@@ -101,6 +102,8 @@ fn count_actions(world: &World, view: &CatalogView) {
 async fn change_a_shard(world: &World, client: &Client, view: &CatalogView, rng: &mut StdRng) -> Result<ActionKind> {
     let admin = client.admin().latest();
     let keyspaces = view.catalog().keyspaces.iter().filter(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
+    let only_watched = world.plan.focus == Some(Focus::Merges);
+    let keyspaces = keyspaces.filter(|keyspace| !only_watched || keyspace.name == world.plan.keyspace());
     let keyspace = keyspaces.filter(|keyspace| keyspace.etcd.is_none()).choose(rng).context("no keyspace")?;
     let id = KeyspaceId(keyspace.keyspace_id);
     let shards = view.shards_of(id);

@@ -14,6 +14,7 @@ mod election_safety;
 mod leader_completeness;
 mod leadership;
 mod log_matching;
+mod ranges_on_quorum;
 mod reads;
 mod state_machine_safety;
 
@@ -28,6 +29,8 @@ use self::disks::Disks;
 use self::election_safety::ElectionSafety;
 use self::leadership::Leadership;
 use self::log_matching::LogMatching;
+pub(crate) use self::ranges_on_quorum::Loss;
+use self::ranges_on_quorum::RangesOnQuorum;
 use self::state_machine_safety::StateMachineSafety;
 
 /// The log id that stands for the first entry of a shard created by a split.
@@ -58,6 +61,7 @@ pub(crate) struct Counts {
 pub(crate) struct Oracle {
     pub(crate) counts: Counts,
     pub(crate) violations: Vec<String>,
+    pub(crate) losses: Vec<Loss>,
     trace: Trace,
     disks: Disks,
     elections: ElectionSafety,
@@ -65,6 +69,7 @@ pub(crate) struct Oracle {
     logs: LogMatching,
     commits: CommittedOnQuorum,
     machines: StateMachineSafety,
+    ranges: RangesOnQuorum,
 }
 
 impl Oracle {
@@ -74,6 +79,12 @@ impl Oracle {
         self.trace(node, shard, event);
         if let Err(message) = self.judge(node, shard, event) {
             self.violated(format!("{message} (shard {shard}, node n{}, {event:?})", node + 1));
+        }
+        if may_lose_rows(event)
+            && let Some(Loss { range, message }) = self.ranges.check(shard, &self.commits, &self.disks)
+        {
+            let message = format!("{message} (shard {shard}, node n{}, {event:?})", node + 1);
+            self.losses.push(Loss { range, message });
         }
     }
 
@@ -86,6 +97,16 @@ impl Oracle {
     pub(crate) fn could_lead_alone(&self, node: usize) -> bool {
         let is_alone = |joint: &Joint| joint.iter().all(|voters| voters.len() == 1);
         self.disks.on(node).any(|(shard, disk)| self.commits.membership_on(shard, disk).is_some_and(is_alone))
+    }
+
+    /// A shard whose last committed configuration is joint.
+    pub(crate) fn joint_shard(&self) -> Option<ShardId> {
+        self.disks.shards().find(|shard| self.commits.is_joint(*shard))
+    }
+
+    /// Records that the simulation is about to lose a disk, for which no node is to blame.
+    pub(crate) fn excuse_disk(&mut self, node: usize) {
+        self.ranges.excuse(node, &self.disks);
     }
 
     /// Copies the model of a stopped node's disk.
@@ -122,12 +143,17 @@ impl Oracle {
             }
             Event::Written { replica, write } => self.written(node, shard, replica.map(|replica| replica.0), write),
             Event::Committed(log_id) => self.commits.committed(shard, *log_id, &self.disks),
-            Event::Born(membership) => {
-                self.disks.born(node, shard);
+            Event::Born(replica, membership) => {
+                self.disks.born(node, shard, *replica);
                 self.commits.membership(shard, BIRTH, membership.get_joint_config());
                 Ok(())
             }
-            Event::Loaded { applied, .. } => {
+            Event::Reshaped { entry, admin, before, after } => {
+                self.ranges.reshaped(shard, *entry, admin, [before, after])
+            }
+            Event::Loaded { replica, applied, range } => {
+                self.disks.disk(node, shard).load(*replica, *applied);
+                self.ranges.loaded(node, shard, range, &mut self.disks);
                 self.machines.loaded(node, shard, *applied);
                 self.disks.has_log(node, shard, *applied)
             }
@@ -135,11 +161,12 @@ impl Oracle {
                 self.counts.applied += 1;
                 self.commits.committed(shard, entry.log_id, &self.disks)?;
                 self.disks.holds(node, shard, entry.log_id)?;
+                self.disks.disk(node, shard).applied = Some(entry.log_id);
                 self.machines.applied(node, shard, entry, replies)
             }
             Event::Installed(meta) => {
                 self.counts.snapshots += 1;
-                self.disks.disk(node, shard).installed = meta.last_log_id;
+                self.disks.disk(node, shard).install(meta.last_log_id);
                 self.machines.installed(node, shard, meta.last_log_id)
             }
             Event::Leads { term } => self.leadership.leads(node, shard, *term),
@@ -202,16 +229,32 @@ impl Oracle {
                 format!("{node} {shard} {replica:?} {ids:?}")
             }
             Event::Applied { entry, .. } => format!("{node} {shard} applied {}", entry.log_id),
+            Event::Reshaped { entry, after, .. } => format!("{node} {shard} reshaped {entry} {after:?}"),
             Event::Found { .. }
             | Event::Written { .. }
             | Event::Committed(_)
             | Event::Loaded { .. }
             | Event::Installed(_)
-            | Event::Born(_)
+            | Event::Born(..)
             | Event::Leads { .. }
             | Event::Served { .. } => format!("{node} {shard} {event:?}"),
         };
         self.trace.mix(line.as_bytes());
+    }
+}
+
+/// Whether a node may hold less after this event than before.
+fn may_lose_rows(event: &Event<'_>) -> bool {
+    match event {
+        Event::Written { write, .. } => !matches!(write, Write::Entries(_) | Write::Vote(_)),
+        Event::Applied { entry, .. } => matches!(&entry.payload, EntryPayload::Normal(batch) if batch.is_admin()),
+        Event::Loaded { .. } | Event::Installed(_) => true,
+        Event::Found { .. }
+        | Event::Committed(_)
+        | Event::Born(..)
+        | Event::Reshaped { .. }
+        | Event::Leads { .. }
+        | Event::Served { .. } => false,
     }
 }
 

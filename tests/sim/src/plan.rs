@@ -10,8 +10,10 @@ use std::time::Duration;
 use kv_proto::levels::{FIRST, NEWEST};
 use kv_workloads::environment::named_rng;
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom as _;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
+
+use crate::focus::Focus;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,6 +73,8 @@ pub(crate) enum Kind {
     Transfer,
     /// A replica moves to another node.
     Move,
+    /// A shard gets more or fewer voters for a while. Only seeds with a [`Focus`] draw this fault.
+    Voters,
     /// A node is drained of leaders and replicas, and undrained later.
     Drain,
     /// The clients pause for long enough that shards hibernate.
@@ -141,6 +145,7 @@ impl Kind {
             Self::NewAddresses => "new_addresses",
             Self::Transfer => "transfer",
             Self::Move => "move",
+            Self::Voters => "voters",
             Self::Drain => "drain",
             Self::Silence => "silence",
             Self::Split => "split",
@@ -281,6 +286,10 @@ pub(crate) struct Plan {
     pub(crate) old_level: u32,
     /// Nodes boot with wrong clocks, and clients check that no key expires early.
     pub(crate) wrong_boots: bool,
+    /// Only a seed with a focus has stalls, and faults that react to events.
+    pub(crate) focus: Option<Focus>,
+    /// The wall clock of each machine is this many milliseconds ahead throughout the run.
+    pub(crate) skews_ms: Vec<i64>,
 }
 
 /// Seeds from here on may have watchers. Lower seeds have none, because another client would change their runs.
@@ -292,9 +301,16 @@ const WRONG_BOOTS: u64 = 1 << 49;
 /// Seeds from here on are [full](Plan::is_full). Lower seeds keep their plans.
 pub(crate) const FULL: u64 = 1 << 50;
 
-/// Seeds from here on [have resets](Plan::has_resets), and are full from `RESETS + FULL` on. All fresh seeds are drawn
-/// from these. Lower seeds keep their plans.
-pub(crate) const RESETS: u64 = 1 << 51;
+/// Seeds from here on [have resets](Plan::has_resets), and are full from `RESETS + FULL` on. Lower seeds keep their
+/// plans.
+const RESETS: u64 = 1 << 51;
+
+/// Seeds from here on have a [`Focus`] if they are full, which they are from `STALLS + FULL` on, or if their shape is
+/// [`Shape::Splits`]. All fresh seeds are drawn from these. Lower seeds keep their plans.
+pub(crate) const STALLS: u64 = 1 << 52;
+
+/// Two clocks with opposite skews still agree within `clock_offset_max`.
+const SKEW_MS_MAX: i64 = 220;
 
 /// The range keyspace of a full seed.
 pub(crate) const RANGE_KEYSPACE: &str = "ordered";
@@ -315,7 +331,9 @@ impl Plan {
 
     /// Whether the seed has workloads, an upgrade, splits, merges, and the required faults besides its shape.
     pub(crate) fn is_full(&self) -> bool {
-        (FULL..RESETS).contains(&self.seed) || self.seed >= RESETS + FULL
+        (FULL..RESETS).contains(&self.seed)
+            || (RESETS + FULL..STALLS).contains(&self.seed)
+            || self.seed >= STALLS + FULL
     }
 
     /// Whether the seed may have false resets and silent crashes, and switches fast failover. An upgrade ends only in a
@@ -370,6 +388,8 @@ impl Plan {
             upgrades: rng.random_bool(0.4),
             old_level: FIRST,
             wrong_boots: false,
+            focus: None,
+            skews_ms: Vec::new(),
         };
         if seed >= WATCHED {
             plan.watchers = rng.random_range(0..=2);
@@ -399,6 +419,37 @@ impl Plan {
             // A node with an empty disk needs TLS to join, which is not simulated.
             plan.kinds.retain(|kind| *kind != Kind::OldDisk);
         }
+        if seed >= STALLS && (plan.is_full() || shape == Shape::Splits) {
+            plan.draw_focus();
+        }
         plan
+    }
+
+    /// Chooses a focus, and adapts the plan to it.
+    fn draw_focus(&mut self) {
+        let mut rng = self.rng("focus");
+        let focus = Focus::ALL.choose(&mut rng).copied().unwrap_or(Focus::Mixed);
+        self.focus = Some(focus);
+        let mut has = |other| rng.random_bool(focus.weight(other));
+        let [has_absence, has_voters, has_merges] = [Focus::Absence, Focus::Voters, Focus::Merges].map(&mut has);
+        if has_absence {
+            (self.log_entries_kept, self.log_bytes_held) = (0, 0);
+            self.flush_interval = self.flush_interval.min(Duration::from_millis(700));
+        }
+        if has_voters {
+            // The lost disk could be that of a shard's only voter.
+            self.kinds.retain(|kind| *kind != Kind::OldDisk);
+            self.kinds.extend(vec![Kind::Voters; self.kinds.len()]);
+        }
+        if has_merges {
+            self.watchers = 2;
+            self.keys = self.keys.max(6);
+            self.pace = self.pace.min(Duration::from_millis(20));
+            let first = rng.random_range(0..2);
+            let skew = |machine: usize| if machine % 2 == first { SKEW_MS_MAX } else { -SKEW_MS_MAX };
+            self.skews_ms = (0..self.nodes).map(skew).collect();
+        } else if rng.random_bool(0.5) {
+            self.skews_ms = (0..self.nodes).map(|_| rng.random_range(-SKEW_MS_MAX..=SKEW_MS_MAX)).collect();
+        }
     }
 }

@@ -46,6 +46,8 @@ const JUDGEMENT_TIMEOUT_MS: u64 = 120_000;
 /// Until the replicas agree, plus the time to send [`SNAPSHOT_BYTES`] at the planned rate.
 const AGREEMENT_TIMEOUT_MS: u64 = 60_000;
 const SNAPSHOT_BYTES: u64 = 1 << 20;
+/// Until no configuration is joint.
+const VOTERS_TIMEOUT_MS: u64 = 30_000;
 /// Until every node has the true time.
 const CLOCKS_TIMEOUT_MS: u64 = 10_000;
 /// Until the watchers have received all events.
@@ -123,6 +125,9 @@ impl Run {
             self.sim.client("switcher", operator::switch_failover(self.world.clone()));
         }
         let end = self.now + self.world.plan.ticks;
+        if self.world.plan.focus.is_some() {
+            self.world.state.lock().stalls.begin(end);
+        }
         while self.now < end {
             faults.tick(&mut self.sim, self.now);
             if !self.step() {
@@ -146,6 +151,7 @@ impl Run {
             return;
         }
         self.await_agreement();
+        self.await_settled_voters();
         self.await_clocks();
         self.await_watchers();
         let judgement = Judgement::from(self.world.recorder.with(|history| verdict::judge(history)));
@@ -202,6 +208,7 @@ impl Run {
             self.world.violated(format!("a host ended: {error}"));
         }
         node::start_newer_builds(&self.world, &mut self.sim);
+        self.world.judge_losses();
         self.world.state.lock().oracle.violations.is_empty()
     }
 
@@ -258,6 +265,22 @@ impl Run {
             }
             if self.now > end {
                 self.world.violated(format!("not within {timeout_ms} ms: replicas applied the same entries"));
+            }
+            if !self.step() {
+                return;
+            }
+        }
+    }
+
+    /// Runs until every change of voters has left its joint configuration.
+    fn await_settled_voters(&mut self) {
+        let end = self.now + VOTERS_TIMEOUT_MS;
+        loop {
+            let Some(shard) = self.world.state.lock().oracle.joint_shard() else { return };
+            if self.now > end {
+                let message =
+                    format!("not within {VOTERS_TIMEOUT_MS} ms: shard {shard} leaves its joint configuration");
+                self.world.violated(message);
             }
             if !self.step() {
                 return;
@@ -329,9 +352,12 @@ impl Run {
             state.oracle.mix(format!("{feed:?}").as_bytes());
         }
         let counts = state.oracle.counts;
+        let reactions = faults.reaction_count;
         let mut faults: BTreeMap<&str, u64> = faults.counts.iter().map(|(kind, count)| (kind.name(), *count)).collect();
         let completed = &state.completed;
         faults.extend([
+            ("stalls", state.stalls.count),
+            ("reactions", reactions),
             ("splits_done", completed.splits.len() as u64),
             ("merges_done", completed.merges.len() as u64),
             ("switches_done", completed.switches),
@@ -362,6 +388,7 @@ impl Run {
         json!({
             "seed": self.world.plan.seed,
             "shape": format!("{:?}", Shape::of(self.world.plan.seed)),
+            "focus": self.world.plan.focus.map(|focus| format!("{focus:?}")),
             "simulated_ms": self.now,
             "extended": self.is_extended,
             "operations": {

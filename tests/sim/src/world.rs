@@ -15,8 +15,10 @@ use kv_node::catalog::view::CatalogView;
 use kv_node::config::Config;
 use kv_node::node::NodeShared;
 use kv_node::security::keyring::Keyring;
-use kv_proto::ids::ShardId;
+use kv_proto::ids::{KeyspaceId, ShardId};
+use kv_proto::keys::keyspace_range;
 use kv_proto::levels::{FIRST, NEWEST};
+use kv_proto::pb::admin::v1::KeyspaceState;
 use kv_raft::simulated::{Disk, Event, Write};
 use kv_workloads::context::Judgement;
 use kv_workloads::environment::Phase;
@@ -27,8 +29,9 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::runtime::{Handle, Id};
 use tokio::sync::Notify;
 
-use crate::oracle::Oracle;
+use crate::oracle::{Loss, Oracle};
 use crate::plan::Plan;
+use crate::stalls::Stalls;
 
 /// The simulation's state for one machine.
 #[derive(Default)]
@@ -76,6 +79,7 @@ impl Completed {
 /// The mutable state of the simulation.
 pub(crate) struct State {
     pub(crate) oracle: Oracle,
+    pub(crate) stalls: Stalls,
     pub(crate) machine_states: Vec<MachineState>,
     pub(crate) phase: Phase,
     pub(crate) completed: Completed,
@@ -104,7 +108,8 @@ pub(crate) struct State {
     /// The data directories that are stale copies. A node that runs on one must not vote, append entries or serve
     /// reads.
     pub(crate) outdated: BTreeSet<usize>,
-    runtimes: BTreeMap<u64, usize>,
+    /// The machine of each runtime. A hash map would consume random numbers.
+    runtimes: Vec<(Id, usize)>,
     rng: StdRng,
 }
 
@@ -124,6 +129,7 @@ impl World {
         let machine_states = (0..=plan.nodes).map(|_| MachineState { disk: 1, ..MachineState::default() }).collect();
         let state = State {
             oracle: Oracle::default(),
+            stalls: Stalls::new(&plan),
             machine_states,
             phase: Phase::Load,
             completed: Completed::default(),
@@ -139,7 +145,7 @@ impl World {
             upgraded: false,
             directory_numbers: (0..=plan.nodes).collect(),
             outdated: BTreeSet::new(),
-            runtimes: BTreeMap::new(),
+            runtimes: Vec::new(),
             rng: StdRng::seed_from_u64(plan.seed ^ 0xd15c),
         };
         let recorder = Arc::new(Recorder::with_source("simulation", plan.seed));
@@ -215,12 +221,27 @@ impl World {
 
     /// Associates the caller's runtime with this node.
     pub(crate) fn enter(&self, node: usize) {
-        self.state.lock().runtimes.insert(runtime_number(Handle::current().id()), node);
+        self.state.lock().runtimes.push((Handle::current().id(), node));
     }
 
     /// Records a violation, which fails the run.
     pub(crate) fn violated(&self, message: String) {
         self.state.lock().oracle.violated(message);
+    }
+
+    /// Records the losses that the oracle has found as violations, unless their keyspace was deleted.
+    pub(crate) fn judge_losses(&self) {
+        if self.state.lock().oracle.losses.is_empty() {
+            return;
+        }
+        let Some(view) = self.catalog() else { return };
+        let losses = std::mem::take(&mut self.state.lock().oracle.losses);
+        for Loss { range, message } in losses {
+            let mut kept = view.catalog().keyspaces.iter().filter(|kept| kept.state() != KeyspaceState::Deleting);
+            if kept.any(|kept| keyspace_range(KeyspaceId(kept.keyspace_id)).covers(&range)) {
+                self.violated(message);
+            }
+        }
     }
 
     /// The simulated time in milliseconds, and this node's clock drift in thousandths.
@@ -252,15 +273,11 @@ impl World {
     }
 }
 
-/// A runtime id is opaque, but its text is a number.
-fn runtime_number(id: Id) -> u64 {
-    id.to_string().parse().unwrap_or_default()
-}
-
 impl State {
     /// The machine whose code is executing, or `None` for a client.
     pub(crate) fn node(&self) -> Option<usize> {
-        self.runtimes.get(&runtime_number(Handle::try_current().ok()?.id())).copied()
+        let id = Handle::try_current().ok()?.id();
+        self.runtimes.iter().rev().find(|(runtime, _)| *runtime == id).map(|(_, machine)| *machine)
     }
 
     /// The number of a machine's data directory.
@@ -288,6 +305,9 @@ impl kv_raft::simulated::World for World {
                 ));
             }
             state.oracle.saw(directory, shard, &event);
+            if state.stalls.is_active(state.now) {
+                state.stalls.saw(machine, shard, &event);
+            }
         }
     }
 
@@ -313,8 +333,18 @@ impl kv_raft::simulated::World for World {
         longest.mul_f64(state.rng.random()) * slow
     }
 
+    fn stall(&self, point: &'static str, shard: Option<ShardId>) -> Option<Duration> {
+        let mut state = self.state.lock();
+        let now = state.now;
+        let machine = state.stalls.is_active(now).then(|| state.node())??;
+        state.stalls.reach(&self.plan, now, point, machine, shard)
+    }
+
     fn clock_offset_ms(&self) -> i64 {
-        self.state.lock().current_machine().map_or(0, |machine_state| machine_state.clock_ms)
+        let state = self.state.lock();
+        let Some(machine) = state.node() else { return 0 };
+        let skew_ms = self.plan.skews_ms.get(machine).copied().unwrap_or_default();
+        skew_ms + state.machine_states.get(machine).map_or(0, |machine_state| machine_state.clock_ms)
     }
 
     fn level0_files(&self) -> u64 {

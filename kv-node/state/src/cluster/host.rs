@@ -220,7 +220,7 @@ impl Host {
     }
 
     async fn take(&self, step: HostStep) -> bool {
-        failpoint!("host.step");
+        failpoint!("host.step", await);
         let (shard, result) = match step {
             HostStep::Create(spec) => (spec.shard, self.start(spec).await.map(drop)),
             HostStep::Destroy { shard, replica } => {

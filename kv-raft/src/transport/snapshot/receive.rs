@@ -66,7 +66,7 @@ pub(in crate::transport) async fn serve(
     let Part::Header(header) = first else {
         return Err(Status::invalid_argument("a snapshot must begin with its header"));
     };
-    failpoint!("snapshot.accept");
+    failpoint!("snapshot.accept", await);
     let replica = accept(&inner, &header)?;
     let (responses, stream) = mpsc::channel(CHUNKS_AHEAD);
     let incoming = Incoming { parts, responses };
@@ -230,7 +230,7 @@ impl SnapshotReceiver<'_> {
         };
         match self.install(files, vote, meta, &mut stream).await {
             Ok(vote) => {
-                failpoint!("snapshot.answer");
+                failpoint!("snapshot.answer", await);
                 let response = ResponsePart::Installed(messages::encode_vote_alone(&vote));
                 respond(&stream.responses, response)
                     .await

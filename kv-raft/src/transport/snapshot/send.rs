@@ -78,7 +78,7 @@ pub(in crate::transport) async fn send(
     data: SnapshotData,
 ) -> Result<Vote, String> {
     let SnapshotData::View(view) = data else { return Err("there is no state to send yet".to_owned()) };
-    failpoint!("snapshot.send");
+    failpoint!("snapshot.send", await);
     let shard = sending.from.shard;
     let to = sending.to;
     let node = sending.node;
@@ -198,7 +198,7 @@ impl<'a> Outgoing<'a> {
                 reason = sending => return Err(StreamEnd::Refused(reason)),
             }
         }
-        failpoint!("snapshot.send_end");
+        failpoint!("snapshot.send_end", await);
         match put(&parts, Part::End(SnapshotEnd { files: self.made })).await {
             // Read the responses even if the stream broke, because the snapshot may already be installed.
             Ok(()) | Err(StreamEnd::Broken(_)) => {}

@@ -13,6 +13,7 @@ use crate::world::World;
 pub(crate) enum AdminCall {
     Transfer { shard: u64, to: u64 },
     Move { shard: u64, from: u64, to: u64 },
+    ChangeVoters { shard: u64, nodes: Vec<u64> },
     Split { shard: u64 },
     Merge { shard: u64 },
     Drain { node: u64 },
@@ -31,6 +32,11 @@ pub(crate) async fn send_admin_calls(world: World, mut orders: mpsc::Receiver<Ad
             AdminCall::Move { shard, from, to } => {
                 let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: from, to_node_id: to, epoch: 0 };
                 admin.move_replica(request).await.map(|_| ())
+            }
+            AdminCall::ChangeVoters { shard, nodes } => {
+                let force = vec!["quorum".to_owned()];
+                let request = pb::ChangeVotersRequest { shard_id: shard, node_ids: nodes, epoch: 0, force };
+                admin.change_voters(request).await.map(|_| ())
             }
             AdminCall::Split { shard } => {
                 let request = SplitShardRequest { shard_id: shard, ..Default::default() };

@@ -113,6 +113,9 @@ impl Faults {
         {
             let mut state = self.world.state.lock();
             let directory = state.directory_number(machine);
+            if copied.how == CopyPlacement::SameMachine {
+                state.oracle.excuse_disk(directory);
+            }
             state.oracle.put_disk(directory, copy);
             state.outdated.insert(directory);
         }

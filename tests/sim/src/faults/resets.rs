@@ -54,7 +54,7 @@ impl Faults {
         !peers.is_empty()
     }
 
-    fn has_replica(&self, node: usize, shard: ShardId) -> bool {
+    pub(super) fn has_replica(&self, node: usize, shard: ShardId) -> bool {
         let shared = self.world.state.lock().machine_states.get(node).and_then(|machine| machine.shared.upgrade());
         shared.is_some_and(|shared| shared.host.replicas().into_iter().any(|replica| replica.shard() == shard))
     }

@@ -60,12 +60,28 @@ impl CommittedOnQuorum {
             return Ok(());
         }
         let has = |replica: &u64| disks.of(shard, *replica).any(|disk| disk.has(log_id));
+        let Some(voters) = self.lacks_quorum(shard, log_id.index, has) else { return Ok(()) };
+        Err(format!("{log_id} is committed, but no majority of {voters:?} has it on disk"))
+    }
+
+    /// Returns the sets of voters that may have committed the entry at `index`, unless the replicas for which `has` is
+    /// true are a quorum.
+    pub(super) fn lacks_quorum(&self, shard: ShardId, index: u64, has: impl Fn(&u64) -> bool) -> Option<Joint> {
         let majority = |voters: &BTreeSet<u64>| voters.iter().filter(|id| has(id)).count() * 2 > voters.len();
-        let candidates = chain.candidates(log_id.index);
-        if candidates.is_empty() || candidates.iter().any(|voters| voters.iter().all(majority)) {
-            return Ok(());
-        }
-        Err(format!("{log_id} is committed, but no majority of {candidates:?} has it on disk"))
+        let candidates = self.0.get(&shard)?.candidates(index);
+        let has_quorum = candidates.is_empty() || candidates.iter().any(|voters| voters.iter().all(majority));
+        (!has_quorum).then(|| candidates.concat())
+    }
+
+    /// The last entry that is known to be committed.
+    pub(super) fn last(&self, shard: ShardId) -> Option<LogId> {
+        self.0.get(&shard)?.committed.last_key_value().map(|(_, commit)| commit.log_id)
+    }
+
+    /// Whether the last committed membership is a joint configuration.
+    pub(super) fn is_joint(&self, shard: ShardId) -> bool {
+        let committed = self.0.get(&shard).and_then(|chain| chain.committed_membership(u64::MAX));
+        committed.is_some_and(|(_, joint)| joint.len() > 1)
     }
 
     /// Every membership that was ever written.
@@ -98,13 +114,18 @@ impl CommittedOnQuorum {
 }
 
 impl Chain {
-    /// The memberships an entry may have been committed under.
-    fn candidates(&self, index: u64) -> Vec<&[BTreeSet<u64>]> {
+    /// The last membership up to an index that is known to be committed, with its own index.
+    fn committed_membership(&self, index: u64) -> Option<(u64, &[BTreeSet<u64>])> {
         let is_committed =
             |log_id: &LogId| self.committed.get(&log_id.index).is_some_and(|commit| commit.log_id == *log_id);
-        let committed = self.memberships.range(..=index).rev().find_map(|(at, known)| {
+        self.memberships.range(..=index).rev().find_map(|(at, known)| {
             known.iter().find(|(log_id, _)| is_committed(log_id)).map(|(_, joint)| (*at, joint.as_slice()))
-        });
+        })
+    }
+
+    /// The memberships an entry may have been committed under.
+    fn candidates(&self, index: u64) -> Vec<&[BTreeSet<u64>]> {
+        let committed = self.committed_membership(index);
         let from = committed.map_or(0, |(at, _)| at + 1);
         let later =
             self.memberships.range(from..).flat_map(|(_, known)| known.iter().map(|(_, joint)| joint.as_slice()));

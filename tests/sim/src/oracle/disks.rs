@@ -8,7 +8,21 @@ use kv_raft::types::{LogId, Vote};
 
 use super::Verdict;
 
-/// One log on one disk.
+/// Where the rows of a replica come from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Rows {
+    /// The data engine does not have the replica.
+    #[default]
+    Missing,
+    /// The replica was created without rows.
+    Empty,
+    /// A split on this node created the replica. A crash before the next flush undoes that.
+    Split,
+    /// The rows survive a crash.
+    Stored,
+}
+
+/// One log on one disk, and the state of its replica.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     /// The id of the replica that owns the log.
@@ -17,11 +31,34 @@ pub(super) struct Disk {
     vote: Option<Vote>,
     purged: Option<LogId>,
     /// The last entry of an installed snapshot, which supersedes all earlier entries even if the log still has them.
-    pub(super) installed: Option<LogId>,
+    installed: Option<LogId>,
     entries: BTreeMap<u64, LogId>,
+    /// The id of the replica in the data engine, which may not have written to the log yet.
+    loaded: Option<u64>,
+    pub(super) rows: Rows,
+    pub(super) applied: Option<LogId>,
 }
 
 impl Disk {
+    /// The id of the replica, according to its data or its log.
+    pub(super) fn holder(&self) -> Option<u64> {
+        self.loaded.or(self.replica)
+    }
+
+    /// Records the state that the replica has loaded.
+    pub(super) fn load(&mut self, replica: ReplicaId, applied: Option<LogId>) {
+        (self.loaded, self.applied) = (Some(replica.0), applied);
+        self.rows = match (applied, self.rows) {
+            (None, _) => Rows::Empty,
+            (Some(_), Rows::Split) => Rows::Split,
+            (Some(_), Rows::Missing | Rows::Empty | Rows::Stored) => Rows::Stored,
+        };
+    }
+
+    pub(super) fn install(&mut self, last: Option<LogId>) {
+        (self.installed, self.applied, self.rows) = (last, last, Rows::Stored);
+    }
+
     /// The last entry, or the last purged entry if the log is empty.
     pub(super) fn last(&self) -> Option<LogId> {
         self.entries.last_key_value().map(|(_, log_id)| *log_id).or(self.purged)
@@ -93,13 +130,36 @@ impl Disks {
         self.live.entry((node, shard)).or_default()
     }
 
+    pub(super) fn get(&self, node: usize, shard: ShardId) -> Option<&Disk> {
+        self.live.get(&(node, shard))
+    }
+
+    pub(super) fn get_mut(&mut self, node: usize, shard: ShardId) -> Option<&mut Disk> {
+        self.live.get_mut(&(node, shard))
+    }
+
+    /// The numbers of all disks.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = usize> {
+        0..self.live.last_key_value().map_or(0, |((node, _), _)| node + 1)
+    }
+
+    /// The shards that have a log on some disk.
+    pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> {
+        self.live.keys().map(|(_, shard)| *shard)
+    }
+
+    pub(super) fn was_never_destroyed(&self, shard: ShardId) -> bool {
+        self.destroyed.iter().all(|(of, _)| *of != shard)
+    }
+
     pub(super) fn destroy(&mut self, node: usize, shard: ShardId) {
         self.destroyed.extend(self.live.remove(&(node, shard)).map(|disk| (shard, disk)));
     }
 
     /// Records a shard created by a split. Its log starts after the split, also if a crash repeats this event.
-    pub(super) fn born(&mut self, node: usize, shard: ShardId) {
+    pub(super) fn born(&mut self, node: usize, shard: ShardId, replica: ReplicaId) {
         let disk = self.disk(node, shard);
+        (disk.loaded, disk.applied, disk.rows) = (Some(replica.0), Some(super::BIRTH), Rows::Split);
         disk.installed = disk.installed.max(Some(super::BIRTH));
     }
 

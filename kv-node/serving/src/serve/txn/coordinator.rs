@@ -263,6 +263,7 @@ impl Server {
         });
         let answers = join_all(prepares).await;
         after_all_votes();
+        kv_raft::stall_point!("transact.prepared");
         let missing: Vec<ShardId> =
             parts.iter().zip(&answers).filter(|(_, answer)| answer.is_err()).map(|((shard, _), _)| *shard).collect();
         let reported = answers.iter().flatten().filter_map(|answer| answer.header.as_ref());
@@ -303,6 +304,7 @@ impl Server {
     ) -> Result<ParticipateResponse, ServiceError> {
         let mut answer = self.send_step(request, by).await?;
         after_one_vote();
+        kv_raft::stall_point!("transact.part");
         let position = usize::try_from(answer.failed_condition).ok().and_then(|position| part.conditions.get(position));
         answer.failed_condition = position.map_or(0, |(position, _)| *position);
         Ok(answer)

@@ -209,7 +209,7 @@ impl Server {
         // The primary does not see the waiters in other shards. The reservation shows that the keys are contended.
         decision.header.get_or_insert_default().reserve = transaction.reserve;
         let reported = self.send_with_retries(decision).await?;
-        failpoint!("transact.decided");
+        failpoint!("transact.decided", await);
         let commit = match reported.state() {
             TransactionState::Committed => {
                 Some(Commit { at: Timestamp(reported.commit_timestamp), otherwise: reported.otherwise })
@@ -222,7 +222,7 @@ impl Server {
             | TransactionState::Unspecified => commit,
         };
         self.finish_parts(transaction, 1, commit).await?;
-        failpoint!("transact.finished");
+        failpoint!("transact.finished", await);
         if commit.is_some() {
             self.spawn_forget(transaction.step(*primary, TransactionStep::Forget));
         }

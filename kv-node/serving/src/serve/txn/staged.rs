@@ -137,6 +137,7 @@ impl Server {
     ) -> Result<Timestamp, Failure> {
         let prepared = self.prepare_all(prepares, deadline).await;
         after_all_votes();
+        kv_raft::stall_point!("transact.prepared");
         let resolution = match &prepared {
             Ok(at) => Resolution::Commit(Commit { at: *at, otherwise: false }),
             Err(Failure::Refused | Failure::Aborted(_)) => Resolution::Abort,
@@ -171,6 +172,7 @@ impl Server {
         for part in parts {
             at = at.max(vote(&self.prepare_part(part, deadline).await.map_err(Failure::Aborted)?, part)?);
             after_one_vote();
+            kv_raft::stall_point!("transact.part");
         }
         Ok(at)
     }

@@ -265,7 +265,7 @@ impl Controller {
                 return true;
             }
         };
-        failpoint!("controller.plan");
+        failpoint!("controller.plan", await);
         let steps = plan(&records, &observed);
         self.disturbed = Instant::now();
         let (groups, catalog): (Vec<Step>, Vec<Step>) =
@@ -444,7 +444,7 @@ impl Controller {
                 };
                 let ceded = ask(&step.source, WireStep::Cede(cede)).await?;
                 let frozen = CommittedRange::of(&ceded);
-                failpoint!("merge.ceded");
+                failpoint!("merge.ceded", await);
                 let target = commit(&step.target, WireStep::Absorb(AbsorbStep { piece: ceded.piece })).await?;
                 if target.epoch() > step.target.range_epoch {
                     (frozen, target, None)
@@ -454,7 +454,7 @@ impl Controller {
                 }
             }
         };
-        failpoint!("merge.taken");
+        failpoint!("merge.taken", await);
         let source = if *target.end() == source.end {
             frozen
         } else {
