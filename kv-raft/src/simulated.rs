@@ -128,6 +128,8 @@ pub trait World: Send + Sync {
     fn tick_phase(&self) -> Duration;
     /// Returns how many files wait for compaction on the current node.
     fn level0_files(&self) -> u64;
+    /// Returns whether logs are purged even if that frees only a few entries.
+    fn purges_eagerly(&self) -> bool;
     /// Reports that a node took a code path that a campaign must cover.
     fn count(&self, path: &'static str);
 }
@@ -174,6 +176,10 @@ pub(crate) fn clock_offset_ms() -> i64 {
 
 pub(crate) fn level0_files() -> Option<u64> {
     WORLD.get().map(|world| world.level0_files())
+}
+
+pub(crate) fn purges_eagerly() -> bool {
+    WORLD.get().is_some_and(|world| world.purges_eagerly())
 }
 
 pub(crate) fn count(path: &'static str) {

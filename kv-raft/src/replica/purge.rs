@@ -208,6 +208,10 @@ impl Replica {
 
     fn is_worth_purging(&self, first: u64, end: u64) -> bool {
         let bytes = || self.log_bytes_between(first.saturating_sub(1), end.saturating_sub(1));
+        #[cfg(feature = "sim")]
+        if crate::simulated::purges_eagerly() {
+            return end > first;
+        }
         end > first && (end - first >= PURGE_ENTRIES_MIN || bytes() >= PURGE_BYTES_MIN)
     }
 

@@ -9,9 +9,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use futures::future::try_join_all;
 use kv_checkers::history::{ApplyStatus, Call, Mode, Outcome};
 use kv_client::admin::pb::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_client::{Client, Keyspace, Timestamp, Transaction};
+use kv_workloads::environment::Environment as _;
 use kv_workloads::node_client::NodeClient;
 use kv_workloads::recorder::Attempt;
 use kv_workloads::{calls, transactions};
@@ -30,6 +32,11 @@ use crate::world::World;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The process of the reads in [`check_availability`].
 const FINAL_READER: u64 = 1_000;
+/// The process of the first batch client.
+const FIRST_BATCH_CLIENT: u64 = 3_000;
+const BATCH_PAUSE_MAX: Duration = Duration::from_millis(700);
+/// The processes that each plain client has for writes that follow no other request.
+const UNORDERED_PROCESSES: u64 = 1_000_000;
 /// The hash tag of the keys that transactions scan.
 const SCANNED: &str = "{scanned}";
 
@@ -50,6 +57,31 @@ pub(crate) async fn run(world: World, number: usize) -> turmoil::Result {
         }
         client.random_operation().await;
         sleep(world.plan.pace.mul_f64(client.rng.random())).await;
+    }
+    Ok(())
+}
+
+/// Runs the batch clients until the run is over. A transaction of the other clients reads first, and so waits at a
+/// frozen shard before it has prepared anything.
+pub(crate) async fn run_batches(world: World) -> turmoil::Result {
+    let clients = (FIRST_BATCH_CLIENT..).take(world.plan.batch_clients);
+    try_join_all(clients.map(|process| write_batches(&world, process))).await?;
+    Ok(())
+}
+
+async fn write_batches(world: &World, process: u64) -> kv_client::Result<()> {
+    let keyspace = connect(world)?.keyspace(world.plan.keyspace());
+    let mut rng = world.plan.rng(&format!("batch client {process}"));
+    for number in 0_u64.. {
+        sleep(BATCH_PAUSE_MAX.mul_f64(rng.random())).await;
+        if world.state.lock().over {
+            break;
+        }
+        if !world.is_paused() {
+            let write = |part| (format!("batch/{process}/{number}/{part}"), format!("{process}-{number}-{part}"));
+            let attempt = |_| async { Ok(Attempt { reads: Vec::new(), writes: (0..3).map(write).collect() }) };
+            transactions::run(&keyspace, &world.recorder, process, REQUEST_TIMEOUT * 2, attempt).await;
+        }
     }
     Ok(())
 }
@@ -106,7 +138,10 @@ impl RegisterClient {
             call(&self.world, &self.keyspace, self.process, write).await;
             return;
         };
-        let outcome = self.world.recorder.record(self.process, &write, plain.put(key, &value)).await;
+        // A plain write carries no timestamp, so between skewed clocks it does not follow the client's earlier requests.
+        let is_ordered = self.world.plan.focus.is_none();
+        let process = if is_ordered { self.process } else { (self.process + 1) * UNORDERED_PROCESSES + self.written };
+        let outcome = self.world.recorder.record(process, &write, plain.put(key, &value)).await;
         if outcome.apply_status() != ApplyStatus::Applied {
             *plain = plain_client(&self.world.plan, self.rng.random_range(0..self.world.plan.nodes));
         }

@@ -488,13 +488,14 @@ impl Faults {
         true
     }
 
-    /// Gives a shard more or fewer voters, and later the previous ones.
+    /// Gives a shard more or fewer voters, and later the previous ones. It keeps two, because the controller takes a
+    /// drop to one voter for a forced recovery, which ends all watches.
     fn change_voters(&mut self, now: u64) -> bool {
         let Some((shard, holds, others)) = self.shard() else { return false };
         let mut nodes = holds.clone();
         nodes.shuffle(&mut self.rng);
         nodes.extend(others);
-        nodes.truncate(self.rng.random_range(1..=nodes.len().max(1)));
+        nodes.truncate(self.rng.random_range(2..=nodes.len().max(2)));
         self.order(AdminCall::ChangeVoters { shard, nodes });
         self.after(now, 1_000..4_000, End::Voters(shard, holds));
         true

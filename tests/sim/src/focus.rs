@@ -6,11 +6,11 @@
 //! Not here: reporting the events (stalls); starting the faults (`faults::reactions`).
 
 /// An event of one replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Cue {
     /// A leader is about to propose a split.
     SplitProposed,
-    /// A follower has logged a split.
+    /// The first follower has logged a split.
     SplitLogged,
     /// The first replica has applied a split.
     SplitApplied,
@@ -31,6 +31,8 @@ pub(crate) enum Reaction {
     StallCatchUp,
     /// All nodes stall briefly between the steps of a merge.
     StallMerge,
+    /// The clock of the replica's node steps ahead for a while, within `clock_offset_max`.
+    StepClock,
     /// The replica's node crashes within a round trip.
     Crash,
     /// The replica's node receives nothing from the other nodes, which still receive its messages.
@@ -41,6 +43,8 @@ pub(crate) enum Reaction {
     Lead,
     /// Soon afterwards, a random replica is asked to lead.
     Transfer,
+    /// Soon afterwards, the catalog's leadership moves, and with it the controller.
+    MoveController,
     /// Soon afterwards, the shard is merged with the next one.
     Merge,
 }
@@ -79,17 +83,20 @@ impl Focus {
     }
 
     pub(crate) fn rules(self) -> &'static [Rule] {
-        use Reaction::{Crash, CrashPeer, Deafen, Lag, Lead, Merge, StallCatchUp, StallMerge, Transfer};
+        use Reaction::{
+            Crash, CrashPeer, Deafen, Lag, Lead, Merge, MoveController, StallCatchUp, StallMerge, StepClock, Transfer,
+        };
         match self {
             Self::LateApply => &[
-                Rule { cue: Cue::SplitLogged, probability: 0.5, reactions: &[Lag, Lead] },
+                Rule { cue: Cue::SplitLogged, probability: 0.9, reactions: &[Lag, Lead] },
+                Rule { cue: Cue::FreezeProposed, probability: 0.7, reactions: &[MoveController] },
                 Rule { cue: Cue::SplitApplied, probability: 0.9, reactions: &[Merge] },
             ],
             Self::Absence => &[
-                Rule { cue: Cue::SplitProposed, probability: 0.8, reactions: &[CrashPeer] },
-                Rule { cue: Cue::SplitLogged, probability: 0.7, reactions: &[Deafen] },
+                Rule { cue: Cue::SplitProposed, probability: 0.9, reactions: &[CrashPeer] },
+                Rule { cue: Cue::SplitLogged, probability: 0.9, reactions: &[Deafen] },
                 Rule { cue: Cue::SplitLogged, probability: 0.1, reactions: &[Crash] },
-                Rule { cue: Cue::SnapshotInstalled, probability: 0.6, reactions: &[StallCatchUp] },
+                Rule { cue: Cue::SnapshotInstalled, probability: 0.8, reactions: &[StallCatchUp] },
             ],
             Self::Voters => &[
                 Rule { cue: Cue::JointLogged, probability: 0.3, reactions: &[Crash] },
@@ -98,7 +105,7 @@ impl Focus {
             ],
             Self::Merges => &[
                 Rule { cue: Cue::SplitApplied, probability: 0.9, reactions: &[Transfer, Merge] },
-                Rule { cue: Cue::FreezeProposed, probability: 0.9, reactions: &[StallMerge] },
+                Rule { cue: Cue::FreezeProposed, probability: 0.9, reactions: &[StallMerge, StepClock] },
             ],
             Self::Mixed => &[],
         }

@@ -102,7 +102,8 @@ fn count_actions(world: &World, view: &CatalogView) {
 async fn change_a_shard(world: &World, client: &Client, view: &CatalogView, rng: &mut StdRng) -> Result<ActionKind> {
     let admin = client.admin().latest();
     let keyspaces = view.catalog().keyspaces.iter().filter(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
-    let only_watched = world.plan.focus == Some(Focus::Merges);
+    // After the heal any merge will do, and pinned snapshots may prevent those of the watched keyspace.
+    let only_watched = world.plan.focus == Some(Focus::Merges) && world.are_stalls_active();
     let keyspaces = keyspaces.filter(|keyspace| !only_watched || keyspace.name == world.plan.keyspace());
     let keyspace = keyspaces.filter(|keyspace| keyspace.etcd.is_none()).choose(rng).context("no keyspace")?;
     let id = KeyspaceId(keyspace.keyspace_id);

@@ -254,6 +254,8 @@ pub(crate) struct Plan {
     /// This many clients write without kv-client: they send each write once, without a session, and record the
     /// response.
     pub(crate) plain_clients: usize,
+    /// This many further clients write batches across shards, without reading first.
+    pub(crate) batch_clients: usize,
     /// The number of watchers.
     pub(crate) watchers: usize,
     pub(crate) shards: u32,
@@ -288,6 +290,10 @@ pub(crate) struct Plan {
     pub(crate) wrong_boots: bool,
     /// Only a seed with a focus has stalls, and faults that react to events.
     pub(crate) focus: Option<Focus>,
+    /// Random faults pause after a reaction, because they would mostly undo the state that it has created.
+    pub(crate) has_respites: bool,
+    /// Logs are purged after every flush, however few entries that frees.
+    pub(crate) purges_eagerly: bool,
     /// The wall clock of each machine is this many milliseconds ahead throughout the run.
     pub(crate) skews_ms: Vec<i64>,
 }
@@ -370,6 +376,7 @@ impl Plan {
             nodes: if rng.random_bool(0.4) { 3 } else { rng.random_range(4..=5) },
             clients: rng.random_range(2..=4),
             plain_clients: rng.random_range(0..=1),
+            batch_clients: 0,
             watchers: 0,
             shards: rng.random_range(1..=3),
             replicas: 3,
@@ -389,6 +396,8 @@ impl Plan {
             old_level: FIRST,
             wrong_boots: false,
             focus: None,
+            purges_eagerly: false,
+            has_respites: false,
             skews_ms: Vec::new(),
         };
         if seed >= WATCHED {
@@ -430,24 +439,23 @@ impl Plan {
         let mut rng = self.rng("focus");
         let focus = Focus::ALL.choose(&mut rng).copied().unwrap_or(Focus::Mixed);
         self.focus = Some(focus);
+        self.has_respites = focus != Focus::Mixed && rng.random_bool(0.75);
         let mut has = |other| rng.random_bool(focus.weight(other));
         let [has_absence, has_voters, has_merges] = [Focus::Absence, Focus::Voters, Focus::Merges].map(&mut has);
+        self.purges_eagerly = has_absence || rng.random_bool(0.3);
         if has_absence {
             (self.log_entries_kept, self.log_bytes_held) = (0, 0);
             self.flush_interval = self.flush_interval.min(Duration::from_millis(700));
         }
         if has_voters {
-            // The lost disk could be that of a shard's only voter.
+            // A shard with two voters cannot lose a disk.
             self.kinds.retain(|kind| *kind != Kind::OldDisk);
             self.kinds.extend(vec![Kind::Voters; self.kinds.len()]);
         }
         if has_merges {
             self.watchers = 2;
             self.keys = self.keys.max(6);
-            self.pace = self.pace.min(Duration::from_millis(20));
-            let first = rng.random_range(0..2);
-            let skew = |machine: usize| if machine % 2 == first { SKEW_MS_MAX } else { -SKEW_MS_MAX };
-            self.skews_ms = (0..self.nodes).map(skew).collect();
+            self.batch_clients = 4;
         } else if rng.random_bool(0.5) {
             self.skews_ms = (0..self.nodes).map(|_| rng.random_range(-SKEW_MS_MAX..=SKEW_MS_MAX)).collect();
         }

@@ -100,6 +100,9 @@ impl Run {
         for client in 0..self.world.plan.clients {
             self.sim.client(format!("c{client}"), clients::run(self.world.clone(), client));
         }
+        if self.world.plan.batch_clients > 0 {
+            self.sim.client("batches", clients::run_batches(self.world.clone()));
+        }
         for watcher in 0..self.world.plan.watchers {
             self.sim.client(format!("w{watcher}"), watchers::run(self.world.clone(), watcher));
         }

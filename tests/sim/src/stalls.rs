@@ -8,7 +8,7 @@
 //!
 //! Not here: the points (kv-raft, `stall_point!`); the reactions to events (`faults::reactions`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -57,8 +57,8 @@ pub(crate) struct Stalls {
     due: BTreeMap<&'static str, Option<u64>>,
     closures: Vec<Closure>,
     sightings: Vec<Sighting>,
-    /// The shard that the last split created. Ids only grow.
-    newest_child: u64,
+    /// The cues that entries have given, by shard and index. Only the first replica gives each.
+    seen: BTreeSet<(ShardId, u64, Cue)>,
     /// The end of the stall that ends last.
     pub(crate) last_end: u64,
     /// The number of stalled tasks.
@@ -73,7 +73,7 @@ impl Stalls {
             due: BTreeMap::new(),
             closures: Vec::new(),
             sightings: Vec::new(),
-            newest_child: 0,
+            seen: BTreeSet::new(),
             last_end: 0,
             count: 0,
         }
@@ -144,20 +144,28 @@ impl Stalls {
 
     /// Records the cues in an event.
     pub(crate) fn saw(&mut self, machine: usize, shard: ShardId, event: &Event<'_>) {
-        let mut sight = |cue| self.sightings.push(Sighting { cue, machine, shard });
+        let mut sight = |index, cue| {
+            if self.seen.insert((shard, index, cue)) {
+                self.sightings.push(Sighting { cue, machine, shard });
+            }
+        };
         if let Event::Written { replica, write: Write::Entries(entries) } = event {
-            entries.iter().filter_map(|entry| logged(entry, *replica)).for_each(sight);
-        } else if let Event::Installed(_) = event {
-            sight(Cue::SnapshotInstalled);
-        } else if let Event::Reshaped { admin, before, after, .. } = event
-            && let AdminCommand::Split(split) | AdminCommand::SplitWithJournal(split) = admin
+            for entry in *entries {
+                logged(entry, *replica).into_iter().for_each(|cue| sight(entry.log_id.index, cue));
+            }
+        } else if let Event::Reshaped { entry, admin, before, after } = event
+            && is_split(admin)
             && before != after
-            && split.child > self.newest_child
         {
-            self.newest_child = split.child;
-            sight(Cue::SplitApplied);
+            sight(entry.index, Cue::SplitApplied);
+        } else if let Event::Installed(_) = event {
+            self.sightings.push(Sighting { cue: Cue::SnapshotInstalled, machine, shard });
         }
     }
+}
+
+fn is_split(admin: &AdminCommand) -> bool {
+    matches!(admin, AdminCommand::Split(_) | AdminCommand::SplitWithJournal(_))
 }
 
 /// The cue that a replica gives by logging an entry.
@@ -169,7 +177,7 @@ fn logged(entry: &Entry, replica: Option<ReplicaId>) -> Option<Cue> {
         }
         EntryPayload::Normal(batch) if batch.is_admin() && !is_leader => {
             let (_, admin) = batch.decode_admin().ok()?;
-            matches!(admin, AdminCommand::Split(_) | AdminCommand::SplitWithJournal(_)).then_some(Cue::SplitLogged)
+            is_split(&admin).then_some(Cue::SplitLogged)
         }
         EntryPayload::Normal(_) | EntryPayload::Blank => None,
     }

@@ -23,7 +23,7 @@ const FIRST_PROCESS: u64 = 2_000;
 pub(crate) async fn run(world: World, number: usize) -> turmoil::Result {
     let mut rng = StdRng::seed_from_u64(world.plan.seed ^ (0xfeed_0000 + number as u64));
     // All keys, the contended keys, or one of them.
-    let choices = if world.plan.focus == Some(Focus::Merges) { 2 } else { 3 };
+    let choices = if world.plan.focus == Some(Focus::Merges) { 1 } else { 3 };
     let keys = match rng.random_range(0..choices) {
         0 => WatchTarget::Prefix(String::new()),
         1 => WatchTarget::Prefix("k".to_owned()),

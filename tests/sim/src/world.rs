@@ -229,6 +229,12 @@ impl World {
         self.state.lock().oracle.violated(message);
     }
 
+    /// Whether the seed has stalls, and is between its first fault and its heal.
+    pub(crate) fn are_stalls_active(&self) -> bool {
+        let state = self.state.lock();
+        state.stalls.is_active(state.now)
+    }
+
     /// Records the losses that the oracle has found as violations, unless their keyspace was deleted.
     pub(crate) fn judge_losses(&self) {
         if self.state.lock().oracle.losses.is_empty() {
@@ -349,6 +355,10 @@ impl kv_raft::simulated::World for World {
 
     fn level0_files(&self) -> u64 {
         self.state.lock().current_machine().map_or(0, |machine_state| machine_state.level0_files)
+    }
+
+    fn purges_eagerly(&self) -> bool {
+        self.plan.purges_eagerly
     }
 
     fn count(&self, path: &'static str) {

@@ -2,11 +2,14 @@
 //!
 //! Not here: scheduling the calls (faults).
 
-use kv_client::admin::pb;
+use futures::{StreamExt as _, stream};
+use kv_client::admin::{Admin, pb};
 use kv_proto::pb::admin::v1::{MergeShardsRequest, SplitShardRequest};
 use tokio::sync::mpsc;
 
 use crate::world::World;
+
+const CALLS_AT_ONCE: usize = 4;
 
 /// A call to the admin service.
 #[derive(Clone, Debug)]
@@ -23,42 +26,47 @@ pub(crate) enum AdminCall {
 /// Sends each order once. Only an undrain is retried, so that every drain is undone.
 pub(crate) async fn send_admin_calls(world: World, mut orders: mpsc::Receiver<AdminCall>) -> turmoil::Result {
     let admin = crate::environment::connect(&world)?.admin();
-    while let Some(order) = orders.recv().await {
-        let done = match order.clone() {
-            AdminCall::Transfer { shard, to } => {
-                let request = pb::TransferLeaderRequest { shard_id: shard, to_node_id: to, epoch: 0 };
-                admin.transfer_leader(request).await.map(|_| ())
-            }
-            AdminCall::Move { shard, from, to } => {
-                let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: from, to_node_id: to, epoch: 0 };
-                admin.move_replica(request).await.map(|_| ())
-            }
-            AdminCall::ChangeVoters { shard, nodes } => {
-                let force = vec!["quorum".to_owned()];
-                let request = pb::ChangeVotersRequest { shard_id: shard, node_ids: nodes, epoch: 0, force };
-                admin.change_voters(request).await.map(|_| ())
-            }
-            AdminCall::Split { shard } => {
-                let request = SplitShardRequest { shard_id: shard, ..Default::default() };
-                admin.clone().latest().split_shard(request).await.map(|_| ())
-            }
-            AdminCall::Merge { shard } => {
-                let request = MergeShardsRequest { shard_id: shard, epoch: 0 };
-                admin.clone().latest().merge_shards(request).await.map(|_| ())
-            }
-            AdminCall::Drain { node } => {
-                admin.drain_node(pb::DrainNodeRequest { node_id: node, force: Vec::new() }).await.map(|_| ())
-            }
-            AdminCall::Undrain { node } => {
-                while let Err(error) = admin.undrain_node(pb::UndrainNodeRequest { node_id: node }).await {
-                    if world.state.lock().over || matches!(error, kv_client::Error::Service { .. }) {
-                        break;
-                    }
-                }
-                Ok(())
-            }
-        };
-        tracing::info!(?order, ?done, "order");
-    }
+    // A reaction must not wait for the timeouts of earlier calls.
+    let at_once = if world.plan.focus.is_some() { CALLS_AT_ONCE } else { 1 };
+    let orders = stream::poll_fn(|context| orders.poll_recv(context));
+    orders.for_each_concurrent(at_once, |order| send(&world, &admin, order)).await;
     Ok(())
+}
+
+async fn send(world: &World, admin: &Admin, order: AdminCall) {
+    let done = match order.clone() {
+        AdminCall::Transfer { shard, to } => {
+            let request = pb::TransferLeaderRequest { shard_id: shard, to_node_id: to, epoch: 0 };
+            admin.transfer_leader(request).await.map(|_| ())
+        }
+        AdminCall::Move { shard, from, to } => {
+            let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: from, to_node_id: to, epoch: 0 };
+            admin.move_replica(request).await.map(|_| ())
+        }
+        AdminCall::ChangeVoters { shard, nodes } => {
+            let force = vec!["quorum".to_owned()];
+            let request = pb::ChangeVotersRequest { shard_id: shard, node_ids: nodes, epoch: 0, force };
+            admin.change_voters(request).await.map(|_| ())
+        }
+        AdminCall::Split { shard } => {
+            let request = SplitShardRequest { shard_id: shard, ..Default::default() };
+            admin.clone().latest().split_shard(request).await.map(|_| ())
+        }
+        AdminCall::Merge { shard } => {
+            let request = MergeShardsRequest { shard_id: shard, epoch: 0 };
+            admin.clone().latest().merge_shards(request).await.map(|_| ())
+        }
+        AdminCall::Drain { node } => {
+            admin.drain_node(pb::DrainNodeRequest { node_id: node, force: Vec::new() }).await.map(|_| ())
+        }
+        AdminCall::Undrain { node } => {
+            while let Err(error) = admin.undrain_node(pb::UndrainNodeRequest { node_id: node }).await {
+                if world.state.lock().over || matches!(error, kv_client::Error::Service { .. }) {
+                    break;
+                }
+            }
+            Ok(())
+        }
+    };
+    tracing::info!(?order, ?done, "order");
 }

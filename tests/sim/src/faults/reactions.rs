@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use kv_proto::ids::ShardId;
+use kv_proto::ids::{SYSTEM_SHARD, ShardId};
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 use turmoil::Sim;
@@ -20,9 +20,9 @@ const APPLY_POINTS: &[&str] = &["apply.write", "split.write"];
 const CATCH_UP_POINTS: &[&str] = &["host.step", "snapshot.accept"];
 const MERGE_POINTS: &[&str] = &["merge.ceded"];
 
-/// Most of these stalls outlast the controller's timeout for a step.
-const LONG_STALL_MS: Range<u64> = 9_000..STALL_MS_MAX;
-const MERGE_STALL_MS: Range<u64> = 100..1_200;
+const LAG_MS: Range<u64> = 4_000..STALL_MS_MAX;
+const MERGE_STALL_MS: Range<u64> = 100..700;
+const CLOCK_STEP_MS: i64 = 440;
 /// Outlasts a flush, which purges the logs.
 const SHORT_OUTAGE_MS: Range<u64> = 700..2_000;
 /// Outlasts a short outage, an election and another flush.
@@ -30,6 +30,8 @@ const LONG_OUTAGE_MS: Range<u64> = 3_000..8_000;
 /// The catalog has recorded a split by then.
 const TRANSFER_DELAY_MS: Range<u64> = 300..800;
 const MERGE_DELAY_MS: Range<u64> = 600..1_500;
+/// How long a reaction holds back the random faults, in a seed whose reactions do that.
+const RESPITE_MS: u64 = 3_000;
 
 impl Faults {
     /// Schedules the reactions to new events, and starts those that are due.
@@ -56,11 +58,19 @@ impl Faults {
 
     fn schedule(&mut self, now: u64, reaction: Reaction, sighting: Sighting) {
         let delay = match reaction {
-            Reaction::Lag | Reaction::StallCatchUp | Reaction::StallMerge | Reaction::Deafen | Reaction::CrashPeer => 0,
+            Reaction::Lag
+            | Reaction::StepClock
+            | Reaction::StallCatchUp
+            | Reaction::StallMerge
+            | Reaction::Deafen
+            | Reaction::CrashPeer => 0,
             Reaction::Crash => self.rng.random_range(0..=2 * millis(self.world.plan.latency)),
-            Reaction::Lead | Reaction::Transfer => self.rng.random_range(TRANSFER_DELAY_MS),
+            Reaction::Lead | Reaction::Transfer | Reaction::MoveController => self.rng.random_range(TRANSFER_DELAY_MS),
             Reaction::Merge => self.rng.random_range(MERGE_DELAY_MS),
         };
+        if self.world.plan.has_respites {
+            self.next = self.next.max(now + RESPITE_MS);
+        }
         self.reactions.push((now + delay, reaction, sighting));
     }
 
@@ -71,9 +81,15 @@ impl Faults {
             self.world.state.lock().stalls.close(Closure { points, machine, shard, until });
         };
         match reaction {
-            Reaction::Lag => close(APPLY_POINTS, Some(machine), Some(shard), LONG_STALL_MS),
+            Reaction::Lag => close(APPLY_POINTS, Some(machine), Some(shard), LAG_MS),
             Reaction::StallCatchUp => close(CATCH_UP_POINTS, Some(machine), None, LONG_OUTAGE_MS),
             Reaction::StallMerge => close(MERGE_POINTS, None, None, MERGE_STALL_MS),
+            // Together with a skew, the step would exceed the permitted offset.
+            Reaction::StepClock if !self.world.plan.skews_ms.is_empty() => {}
+            Reaction::StepClock => {
+                self.update_machine(machine, |machine_state| machine_state.clock_ms = CLOCK_STEP_MS);
+                self.after(now, SHORT_OUTAGE_MS, End::Clock(machine));
+            }
             Reaction::Crash if self.is_down(machine) => {}
             Reaction::Crash => self.crash_for(sim, machine, now, 20..LONG_OUTAGE_MS.start),
             Reaction::Deafen => {
@@ -92,6 +108,12 @@ impl Faults {
             Reaction::Transfer => {
                 if let Some(peer) = self.peer(machine, shard) {
                     self.transfer_to(peer, shard);
+                }
+            }
+            Reaction::MoveController => {
+                let leader = self.world.leaders().into_iter().find(|(_, led)| *led == SYSTEM_SHARD);
+                if let Some(peer) = leader.and_then(|(leader, _)| self.peer(leader, SYSTEM_SHARD)) {
+                    self.transfer_to(peer, SYSTEM_SHARD);
                 }
             }
             Reaction::Merge => self.order(AdminCall::Merge { shard: shard.0 }),
