@@ -241,6 +241,7 @@ fn config(world: &World, node: usize) -> Config {
     let others = (0..plan.nodes).filter(|other| *other != node).map(address);
     let has_large_shards = plan.draws(REDIS, REDIS_SHARE) || plan.draws(BULK, BULK_SHARE) || serves_etcd(world);
     let snapshot_rate_min = if has_large_shards { LARGE_SNAPSHOT_BYTES_PER_SECOND_MIN } else { 0 };
+    let defaults = Config::default();
     Config {
         data_dir: world.data_directory(node),
         listen: ([0, 0, 0, 0], PORT).into(),
@@ -259,6 +260,7 @@ fn config(world: &World, node: usize) -> Config {
         flush_interval: plan.flush_interval,
         log_entries_kept: plan.log_entries_kept,
         log_bytes_held: plan.log_bytes_held,
+        log_bytes_kept: plan.log_bytes_kept.unwrap_or(defaults.log_bytes_kept),
         snapshot_bytes_per_second: plan.snapshot_bytes_per_second.max(snapshot_rate_min),
         log_cache: 16 << 20,
         // Large enough that nothing is evicted. The data engine asserts that after each flush.
@@ -266,6 +268,6 @@ fn config(world: &World, node: usize) -> Config {
         data_write_buffer: 8 << 20,
         shutdown_timeout: Duration::from_secs(15),
         etcd_progress_interval: Duration::from_millis(300),
-        ..Config::default()
+        ..defaults
     }
 }

@@ -281,6 +281,8 @@ pub(crate) struct Plan {
     pub(crate) snapshot_bytes_per_second: u64,
     /// The bytes that logs keep for replicas that catch up. With 0, lagging replicas get snapshots.
     pub(crate) log_bytes_held: u64,
+    /// The bytes that each log normally keeps, unless that is the default. A lagging replica is served from these too.
+    pub(crate) log_bytes_kept: Option<u64>,
     /// The cluster begins at `old_level`. A node that starts may run the old build or the new one, until the level is
     /// raised.
     pub(crate) upgrades: bool,
@@ -392,6 +394,7 @@ impl Plan {
             gap: millis(rng.random_range(200..=2_500)),
             snapshot_bytes_per_second: if rng.random_bool(0.5) { rng.random_range(1..=32) << 10 } else { 64 << 20 },
             log_bytes_held: if rng.random_bool(0.3) { 0 } else { 64 << 20 },
+            log_bytes_kept: None,
             upgrades: rng.random_bool(0.4),
             old_level: FIRST,
             wrong_boots: false,
@@ -444,7 +447,7 @@ impl Plan {
         let [has_absence, has_voters, has_merges] = [Focus::Absence, Focus::Voters, Focus::Merges].map(&mut has);
         self.purges_eagerly = has_absence || rng.random_bool(0.3);
         if has_absence {
-            (self.log_entries_kept, self.log_bytes_held) = (0, 0);
+            (self.log_entries_kept, self.log_bytes_kept, self.log_bytes_held) = (0, Some(1), 0);
             self.flush_interval = self.flush_interval.min(Duration::from_millis(700));
         }
         if has_voters {

@@ -24,9 +24,9 @@ const LAG_MS: Range<u64> = 4_000..STALL_MS_MAX;
 const MERGE_STALL_MS: Range<u64> = 100..700;
 const CLOCK_STEP_MS: i64 = 440;
 /// Outlasts a flush, which purges the logs.
-const SHORT_OUTAGE_MS: Range<u64> = 700..2_000;
+const SHORT_OUTAGE_MS: Range<u64> = 1_200..2_200;
 /// Outlasts a short outage, an election and another flush.
-const LONG_OUTAGE_MS: Range<u64> = 3_000..8_000;
+const LONG_OUTAGE_MS: Range<u64> = 4_000..7_000;
 /// The catalog has recorded a split by then.
 const TRANSFER_DELAY_MS: Range<u64> = 300..800;
 const MERGE_DELAY_MS: Range<u64> = 600..1_500;
