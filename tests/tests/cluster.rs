@@ -10,7 +10,6 @@ mod dead_nodes;
 mod file_ownership;
 mod idle_shards;
 mod joining;
-mod lagging_replicas;
 mod lost_quorum;
 mod membership;
 mod memory_node;

@@ -6,6 +6,7 @@ mod flow_control;
 mod interruptions;
 mod key_index;
 mod locks;
+mod orphan_logs;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -27,11 +28,9 @@ use openraft::storage::{RaftLogStorage as _, Snapshot};
 use prometheus_client::registry::Registry as MetricsRegistry;
 
 use super::{ContextParts, ProposeError, RaftContext, ReadError, ReadMode, Replica, ReplicaSpec, StartError};
-use crate::admin_command::{AdminCommand, Split};
 use crate::clock::{Clock, SystemClock, TimeSource};
-use crate::command::{Command, CommandBatch, EncodedCommand, Operation};
+use crate::command::{Command, EncodedCommand, Operation};
 use crate::data_engine::{DataEngine, DataOptions, NewReplica};
-use crate::log_store::tests::{append, log_id};
 use crate::log_store::{LogEngine, LogMetrics, LogOptions};
 use crate::metrics::RaftMetrics;
 use crate::state_machine::SnapshotData;
@@ -372,41 +371,6 @@ async fn a_log_is_kept_if_its_data_vanished_and_deleted_if_its_replica_was_destr
     ended.delete_left_over_logs().await.unwrap();
     assert!(log.shards().is_empty());
     for context in [begun, ended] {
-        context.shutdown().await;
-        context.transport().shutdown().await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_log_of_a_child_that_was_not_destroyed_commits_its_split() {
-    for is_destroyed in [false, true] {
-        let folder = tempfile::tempdir().unwrap();
-        let (log, data) = engines(folder.path());
-        let ReplicaSpec { shard: parent, replica, range, retention, .. } = spec(3, 0);
-        let child = ShardId(8);
-        let new = |shard| NewReplica {
-            shard,
-            replica,
-            range: range.clone(),
-            range_epoch: 0,
-            retention,
-            counts_revisions: false,
-        };
-        data.create(new(parent)).unwrap();
-        let split = AdminCommand::Split(Split { key: b"m".to_vec(), child: child.0, range_epoch: 0, leader: 1 });
-        let entry =
-            Entry { log_id: log_id(1, 0), payload: EntryPayload::Normal(CommandBatch::admin(Timestamp(1), &split)) };
-        let mut store = log.store(parent, replica).unwrap();
-        append(&mut store, vec![entry]).await;
-        log.store(child, replica).unwrap();
-        if is_destroyed {
-            data.create(new(child)).unwrap();
-            data.destroy(child).unwrap();
-        }
-        let context = context(&(log.clone(), data), &Timing::default());
-        context.delete_left_over_logs().await.unwrap();
-        assert_eq!(store.read_committed().await.unwrap(), (!is_destroyed).then(|| log_id(1, 0)));
-        assert_eq!(log.shards().contains_key(&child), !is_destroyed);
         context.shutdown().await;
         context.transport().shutdown().await;
     }

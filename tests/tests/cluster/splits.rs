@@ -3,6 +3,8 @@
 //! Scans, transactions and snapshots stay correct while shard boundaries move, and the writes that a new shard
 //! acknowledged survive a crash of all nodes. An invalid split is refused with the reason.
 
+mod lagging_replicas;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
