@@ -48,6 +48,7 @@ mod security;
 mod shards;
 mod unreachable;
 mod voters;
+mod ranges;
 pub mod standbys;
 mod storage;
 mod drain;
@@ -277,6 +278,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(security::findings(&cluster));
         findings.extend(shards::findings(&cluster));
         findings.extend(voters::findings(&cluster));
+        findings.extend(ranges::findings(&cluster));
         findings.extend(few_replicas::findings(&cluster));
         findings.extend(timestamps::findings(&cluster));
         findings.extend(leaders::finding_of(&cluster));
