@@ -343,11 +343,15 @@ impl Call {
             }
             let renew_sequence =
                 || session.as_mut().is_some_and(|session| session.renew_sequence(&self.shared.sequencer));
-            let Some(pause) = retry.after_failure(&failure.error, self.left(), renew_sequence) else {
+            let pause = retry.after_failure(&failure.error, self.left(), renew_sequence);
+            if let Some(pause) = pause {
+                sleep(pause).await;
+            }
+            // After a long pause of the process, the shard may have forgotten the session.
+            if pause.is_none() || Instant::now() >= self.deadline {
                 return Err(Problem::of(failure, retry.outcome()));
-            };
+            }
             within = within.saturating_mul(2);
-            sleep(pause).await;
         }
     }
 }

@@ -327,10 +327,14 @@ impl Database {
                 until = until.max(next_attempt.min(self.until + LARGE_JOB_TIMEOUT / 2));
             }
             let time_left = until.saturating_duration_since(Instant::now());
-            let Some(pause) = retry.after_failure(&error, time_left, renew_sequence) else {
+            let pause = retry.after_failure(&error, time_left, renew_sequence);
+            if let Some(pause) = pause {
+                sleep(pause).await;
+            }
+            // After a long pause of the process, the shard may have forgotten the session.
+            if pause.is_none() || Instant::now() >= until {
                 return Err(if retry.outcome() == Outcome::Unknown { unknown(&error) } else { error });
-            };
-            sleep(pause).await;
+            }
         }
     }
 }
