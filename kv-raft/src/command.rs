@@ -24,7 +24,7 @@ pub use self::etcd::{EarlierSizes, EtcdOperation, KeyRevisions};
 pub use self::reply::{Replies, Reply, Versioned};
 pub use self::sums::Sums;
 use crate::admin_command::{AdminCommand, PinId, bincode_config};
-use crate::transaction::{Step, TransactionId};
+use crate::transaction::{Attempt, Step, TransactionId};
 
 /// Format of encoded batches: the first byte of each. Changing the encoding takes a new number and an ADR.
 pub const BATCH_FORMAT: u8 = 1;
@@ -320,9 +320,24 @@ pub enum Operation<'a> {
         /// The operation's index in the client's batch, of which the command may be only a part.
         position: u32,
     },
+    /// An [`Operation::Step`] that applies only to one attempt. Requires feature level
+    /// [`kv_proto::levels::NAMED_ATTEMPTS`].
+    StepOf(Attempt, Step<'a>),
 }
 
 impl<'a> Operation<'a> {
+    /// Returns a step, which names its attempt if there is one.
+    #[must_use]
+    pub fn step(attempt: Option<Attempt>, step: Step<'a>) -> Self {
+        attempt.map_or(Self::Step(step), |attempt| Self::StepOf(attempt, step))
+    }
+
+    /// Returns whether the operation makes its command a step of a cross-shard transaction.
+    #[must_use]
+    pub fn is_step(&self) -> bool {
+        matches!(self, Self::Step(_) | Self::StepOf(..))
+    }
+
     /// Returns the key that the operation changes.
     fn key(&self) -> Option<&'a [u8]> {
         match *self {
@@ -338,6 +353,7 @@ impl<'a> Operation<'a> {
             | Self::DeleteRange { start: key, .. }
             | Self::Release { key, .. } => Some(key),
             Self::Step(_)
+            | Self::StepOf(..)
             | Self::Otherwise
             | Self::PinSnapshot { .. }
             | Self::Since { .. }
@@ -380,7 +396,17 @@ impl<'a> Command<'a> {
     /// Returns the command's step in a cross-shard transaction, if any.
     #[must_use]
     pub fn step(&self) -> Option<Step<'a>> {
-        if let Some(Operation::Step(step)) = self.operations.first() { Some(*step) } else { None }
+        if let Some(Operation::Step(step) | Operation::StepOf(_, step)) = self.operations.first() {
+            Some(*step)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the attempt that the command's step names, if any.
+    #[must_use]
+    pub fn attempt(&self) -> Option<Attempt> {
+        if let Some(Operation::StepOf(attempt, _)) = self.operations.first() { Some(*attempt) } else { None }
     }
 
     /// Returns the states from which the leader has computed the command's adds.
@@ -392,7 +418,10 @@ impl<'a> Command<'a> {
     /// Returns whether the command has adds, in constant time.
     #[inline]
     pub(crate) fn has_adds(&self) -> bool {
-        matches!(self.operations[..], [Operation::Assume(_), ..] | [Operation::Step(_), Operation::Assume(_), ..])
+        matches!(
+            self.operations[..],
+            [Operation::Assume(_), ..] | [Operation::Step(_) | Operation::StepOf(..), Operation::Assume(_), ..]
+        )
     }
 
     /// Returns whether the command only resolves, queries or forgets an existing cross-shard transaction.

@@ -164,7 +164,7 @@ async fn unfinished(
             }
             if let Step::Prepare { participants, began, .. } = step {
                 let participants = decode_participants(participants);
-                all.insert(id, UnresolvedTransaction::new(id, participants, began));
+                all.insert(id, UnresolvedTransaction::new(id, command.attempt(), participants, began));
             } else if matches!(step, Step::Finish { .. } | Step::Forget) {
                 all.remove(&id);
             }
@@ -391,7 +391,7 @@ mod tests {
         let (participants, began) = (shards.to_vec(), Timestamp(9));
         let held = |sequence| {
             let participants = participants.clone();
-            UnresolvedTransaction::new(id(sequence), participants, began)
+            UnresolvedTransaction::new(id(sequence), None, participants, began)
         };
         let mut reader = store.get_log_reader().await;
         let found = unfinished(&mut reader, Some(log_id(0, 0)), vec![held(3), held(4)]).await.unwrap();

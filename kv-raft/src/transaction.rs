@@ -16,8 +16,12 @@
 //! each part is a participant of its own, so a shard may appear several times in the participant list. The parts share
 //! a client id that is used for nothing else, and their sequence numbers count up from [`PRIMARY_PART`].
 //!
+//! A client's retries have the same [`TransactionId`], but their coordinators may divide the keys differently. Each
+//! step therefore names an [`Attempt`].
+//!
 //! Invariants: a participant that has refused, or promised not to prepare, never prepares; the primary shard applies
-//! its writes first; a prepared part is valid only for the participant list that it was prepared with.
+//! its writes first; a prepared part is valid only for the attempt that prepared it; an attempt expires before any
+//! shard can forget it.
 //!
 //! Not here: applying a step (`state_machine::steps`); the coordinator (kv-node, `serve::txn`).
 
@@ -26,7 +30,9 @@ use std::fmt;
 use bincode::{BorrowDecode, Decode, Encode};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kv_proto::ids::{ClientId, Sequence, ShardId};
+use kv_proto::limits::TIMEOUT_MS_MAX;
 use kv_proto::timestamp::Timestamp;
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 /// Ends the participant list of a staged transaction. No shard has this id. Requires feature level
 /// [`kv_proto::levels::STAGED_TRANSACTIONS`].
@@ -47,6 +53,51 @@ pub struct TransactionId {
 impl fmt::Display for TransactionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of client {}", self.sequence, self.client)
+    }
+}
+
+/// Coordinators that start within the same period and divide a transaction alike share an attempt. Duplicate requests
+/// then complete each other's work instead of aborting it.
+const ATTEMPT_PERIOD_MS: u64 = 15_000;
+
+/// The longest time from the start of an attempt to its expiry: the rest of its period, the longest request, and one
+/// more period for clocks that differ.
+pub(crate) const ATTEMPT_LIFETIME_MS_MAX: u64 = 2 * ATTEMPT_PERIOD_MS + TIMEOUT_MS_MAX as u64;
+
+/// One way to divide a transaction into parts, for a limited time. No vote or decision of one attempt counts for another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+pub struct Attempt {
+    /// A digest of the participants and their keys.
+    pub division: u64,
+    /// No shard prepares the attempt after this timestamp.
+    pub expires: Timestamp,
+}
+
+impl Attempt {
+    /// Names an attempt that starts at `now`. `parts` yields each participant with its keys.
+    pub fn new<'k>(now: Timestamp, parts: impl Iterator<Item = (ShardId, impl Iterator<Item = &'k [u8]>)>) -> Self {
+        let mut division = Xxh3Default::new();
+        for (shard, keys) in parts {
+            for key in keys {
+                division.update(&shard.0.to_be_bytes());
+                division.update(&(key.len() as u64).to_be_bytes());
+                division.update(key);
+            }
+        }
+        Self::starting(now, division.digest())
+    }
+
+    /// Names an attempt that starts at `now`, given the digest of its division.
+    #[must_use]
+    pub fn starting(now: Timestamp, division: u64) -> Self {
+        let period_start = now.millis() - now.millis() % ATTEMPT_PERIOD_MS;
+        Self { division, expires: Timestamp::from_millis(period_start + ATTEMPT_LIFETIME_MS_MAX) }
+    }
+
+    /// Names the attempt of a part that was prepared without a name, by its encoded participants. It never expires.
+    #[must_use]
+    pub fn unnamed(participants: &[u8]) -> Self {
+        Self { division: xxh3_64(participants), expires: Timestamp(u64::MAX) }
     }
 }
 
@@ -122,6 +173,10 @@ pub fn is_staged(participants: &[u8]) -> bool {
 pub struct UnresolvedTransaction {
     /// The transaction's id.
     pub id: TransactionId,
+    /// The attempt that has prepared this part.
+    pub attempt: Attempt,
+    /// Whether the prepare named its attempt. Only steps that name it too then apply to the part.
+    pub is_named: bool,
     /// The participating shards, with the primary shard first.
     pub participants: Vec<ShardId>,
     /// The time of the client's first attempt.
@@ -136,9 +191,16 @@ pub struct UnresolvedTransaction {
 
 impl UnresolvedTransaction {
     /// Returns an undecided transaction, given its participant list as stored.
-    pub(crate) fn new(id: TransactionId, mut participants: Vec<ShardId>, began: Timestamp) -> Self {
+    pub(crate) fn new(
+        id: TransactionId,
+        named: Option<Attempt>,
+        mut participants: Vec<ShardId>,
+        began: Timestamp,
+    ) -> Self {
+        let attempt = named.unwrap_or_else(|| Attempt::unnamed(&encode_participants(&participants)));
         let is_staged = participants.pop_if(|last| *last == STAGED_MARKER).is_some();
-        Self { id, participants, began, committed: None, is_snapshot: false, is_staged }
+        let is_named = named.is_some();
+        Self { id, attempt, is_named, participants, began, committed: None, is_snapshot: false, is_staged }
     }
 
     /// Returns each participating shard once.
@@ -153,6 +215,21 @@ impl UnresolvedTransaction {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn attempts_are_equal_only_with_the_same_keys_in_the_same_shards_and_period() {
+        let attempt = |now_ms, parts: [(u64, &'static str); 2]| {
+            let parts = parts.into_iter().map(|(shard, keys)| (ShardId(shard), keys.split(' ').map(str::as_bytes)));
+            Attempt::new(Timestamp::from_millis(now_ms), parts)
+        };
+        let first = attempt(0, [(2, "a b"), (3, "c")]);
+        let last = attempt(ATTEMPT_PERIOD_MS - 1, [(2, "a b"), (3, "c")]);
+        assert_eq!(first, last);
+        assert!(last.expires.millis() > ATTEMPT_PERIOD_MS + u64::from(TIMEOUT_MS_MAX));
+        assert_ne!(first, attempt(ATTEMPT_PERIOD_MS, [(2, "a b"), (3, "c")]));
+        assert_ne!(first, attempt(0, [(2, "a"), (3, "b c")]));
+        assert_ne!(first, attempt(0, [(2, "a b"), (4, "c")]));
+    }
 
     #[test]
     fn participants_are_decoded_in_their_original_order() {

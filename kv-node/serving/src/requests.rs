@@ -488,7 +488,10 @@ pub fn response(
         Reply::Prepared(prepared) => {
             write.transaction_reply(header, TransactionReply::Prepared(prepared)).ok_or_else(no_step)
         }
-        Reply::Aborted => write.transaction_reply(header, TransactionReply::Aborted).ok_or_else(no_step),
+        // A plain write gets this if an earlier attempt was refused, and this one would succeed.
+        Reply::Aborted => {
+            write.transaction_reply(header, TransactionReply::Aborted).ok_or_else(|| errors::yielded(Timestamp(0)))
+        }
         Reply::ClockAhead { .. } => Err(errors::clock_ahead(shard)),
         Reply::Moved => Err(errors::range_changed()),
         Reply::NotOwner { key } => {

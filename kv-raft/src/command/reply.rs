@@ -73,8 +73,7 @@ pub enum Reply {
         /// The key's current version. `None` for an absent key and for a range condition.
         current: Option<Versioned>,
     },
-    /// The client has already declared this sequence number finished, or the write was refused earlier and would
-    /// succeed now. This attempt was not applied, and no later attempt will be.
+    /// The shard no longer knows the outcome of this sequence number. This attempt was not applied.
     SessionStale,
     /// The shard's session table is full of recently active clients. Nothing was applied.
     SessionsFull,
@@ -85,7 +84,7 @@ pub enum Reply {
     Prepared(Prepared),
     /// Like [`Reply::Prepared`], with the values that the part's adds will store.
     PreparedAdds(Prepared, Sums),
-    /// The transaction was aborted, or the increment was refused. This is final.
+    /// The transaction was aborted, or an earlier attempt of the write was refused. This is final.
     Aborted,
     /// The shard's timestamps are past the transaction's latest permitted commit. Nothing was applied or recorded in
     /// the session.

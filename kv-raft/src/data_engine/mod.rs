@@ -113,7 +113,7 @@ pub use self::space::Churn;
 pub(crate) use self::store::{DbSnapshot, Store};
 pub(crate) use self::txn::locks::{Access, Locks};
 pub use self::txn::locks::{ReadKeys, WaiterGuard};
-pub(crate) use self::txn::prepared::{TransactionRecord, accesses, ranges};
+pub(crate) use self::txn::prepared::{TransactionRecord, accesses, attempt_of_prepare, ranges};
 pub(crate) use self::write_buffer::{Buffered, ChunkWrites, LatestRow};
 use crate::types::LogId;
 

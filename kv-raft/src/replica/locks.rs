@@ -16,9 +16,9 @@ use tokio::time::timeout;
 
 use super::{ReadError, Replica};
 use crate::command::Command;
-use crate::data_engine::{Access, ReadKeys, ReadView, WaiterGuard, accesses, ranges};
+use crate::data_engine::{Access, ReadKeys, ReadView, WaiterGuard, accesses, attempt_of_prepare, ranges};
 use crate::metrics::{LockWaiter, WaitTimer};
-use crate::transaction::{TransactionId, UnresolvedTransaction};
+use crate::transaction::{Attempt, TransactionId, UnresolvedTransaction};
 
 /// How long the deletion of expired keys waits for the transactions that lock one of them.
 const EXPIRY_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
@@ -65,7 +65,13 @@ impl Replica {
         self.locks.unfinished()
     }
 
-    /// Returns the transactions that conflict with `command`, other than its own.
+    /// Returns the attempt of a transaction that this shard has prepared.
+    #[must_use]
+    pub fn prepared_attempt(&self, transaction: TransactionId) -> Option<Attempt> {
+        self.locks.prepared(transaction).map(|prepared| prepared.attempt)
+    }
+
+    /// Returns the transactions that conflict with `command`. Another attempt of its own write always conflicts.
     #[must_use]
     pub fn holders(&self, command: &Command<'_>) -> Vec<UnresolvedTransaction> {
         if self.is_unlocked() {
@@ -74,6 +80,8 @@ impl Replica {
         let own = command.session.map(|tag| tag.transaction());
         let mut holders = self.locks.holders(accesses(command), ranges(command));
         holders.retain(|holder| Some(holder.id) != own);
+        let prepared = own.filter(|_| !command.ends()).and_then(|own| self.locks.prepared(own));
+        holders.extend(prepared.filter(|prepared| Some(prepared.attempt) != attempt_of_prepare(command)));
         holders
     }
 

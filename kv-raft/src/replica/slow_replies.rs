@@ -134,18 +134,20 @@ impl SlowReplies {
             }
             &KeptReply::Prepared { digest } => {
                 drop(kept);
-                let operations = vec![Operation::Step(Step::Inquire)];
+                let prepare = decoded()?;
+                let operations = vec![Operation::step(prepare.attempt(), Step::Inquire)];
                 let inquiry = Command { session: Some(session), conditions: Vec::new(), operations };
-                (prepare_digest(decoded()?)? == digest).then(|| Retry::Instead(EncodedCommand::new(&inquiry)))
+                (prepare_digest(prepare)? == digest).then(|| Retry::Instead(EncodedCommand::new(&inquiry)))
             }
         }
     }
 }
 
-/// Returns a digest of the participants, conditions and writes of a prepare, or `None` for any other command.
+/// Returns a digest of the attempt, participants, conditions and writes of a prepare, or `None` for any other command.
 fn prepare_digest(mut command: Command<'_>) -> Option<u64> {
     static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-    let Some(Operation::Step(Step::Prepare { began, latest, .. })) = command.operations.first_mut() else {
+    let (Operation::Step(step) | Operation::StepOf(_, step)) = command.operations.first_mut()? else { return None };
+    let Step::Prepare { began, latest, .. } = step else {
         return None;
     };
     (*began, *latest, command.session) = (Timestamp(0), Timestamp(0), None);

@@ -184,6 +184,7 @@ fn may_be_slow(command: &Command<'_>) -> bool {
                 | Operation::Collect { .. }
                 | Operation::Ingest
                 | Operation::Step(_)
+                | Operation::StepOf(..)
                 | Operation::Etcd(EtcdOperation::Call { is_small: true, .. })
         )
     };

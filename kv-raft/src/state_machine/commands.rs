@@ -177,14 +177,16 @@ impl<'a> Applier<'a, '_> {
     /// Returns a command's decision and the timestamp of its writes. A transaction's writes use its own commit
     /// timestamp, which may be earlier than the command's.
     fn evaluate(&mut self, command: &Command<'a>, commit: Timestamp) -> Result<(Decision<'a>, Timestamp), DataError> {
-        let Some((tag, at, bytes)) = self.overlay.prepared(command) else {
+        let Some(finish) = self.overlay.transactions().finished_by(command) else {
             return Ok((decide(&self.overlay, commit, command)?, commit));
         };
-        let part = Command::decode(self.arena.alloc(bytes)).map_err(|_| rows::damaged("prepared transaction"))?;
+        let at = finish.commit;
+        let part = Command::decode(self.arena.alloc(finish.part.clone()))
+            .map_err(|_| rows::damaged("prepared transaction"))?;
         if let Some(Step::Prepare { participants, .. }) = part.step() {
             self.effects.commits_staged |= at.is_some() && is_staged(participants);
         }
-        Ok((steps::finish(&self.overlay, tag, at, &part)?, at.map_or(commit, |commit| commit.at)))
+        Ok((steps::finish(&self.overlay, &finish, &part)?, at.map_or(commit, |commit| commit.at)))
     }
 }
 

@@ -116,6 +116,9 @@ pub(crate) fn decide<'a, V: View>(
     }
     let settle = |outcome| command.session.map(|tag| Edit::Settle { tag, outcome });
     let unchanged = |reply, outcome| Decision { reply, edits: settle(outcome).into_iter().collect() };
+    if let Some(reply) = command.session.and_then(|tag| steps::other_attempt(view, tag)) {
+        return Ok(Decision { reply, edits: Vec::new() });
+    }
     let was_refused = match command.session.map(|tag| view.sessions().admit(&tag)) {
         Some(Admission::Stale | Admission::Repeated(Outcome::Counted(_))) => {
             return Ok(Decision { reply: Reply::SessionStale, edits: Vec::new() });
@@ -147,7 +150,7 @@ pub(crate) fn decide<'a, V: View>(
     }
     if was_refused {
         // The client may have seen the refusal, so the retry must not apply even though its conditions now hold.
-        return Ok(unchanged(Reply::SessionStale, None));
+        return Ok(unchanged(Reply::Aborted, None));
     }
     if command.operations.iter().any(|operation| matches!(operation, Operation::Patch { .. })) {
         // Another write has replaced the base of a patch. The leader repeats the command with whole values.
@@ -224,9 +227,20 @@ pub(super) fn operate<'a, V: View>(
     commit: Timestamp,
     operations: &[Operation<'a>],
 ) -> Result<(Vec<Edit<'a>>, u32), V::Error> {
+    operate_as_of(view, commit, commit, operations)
+}
+
+/// Like [`operate`], for operations whose conditions were checked at `checked`. A key that was alive then still counts as
+/// alive.
+pub(super) fn operate_as_of<'a, V: View>(
+    view: &V,
+    checked: Timestamp,
+    commit: Timestamp,
+    operations: &[Operation<'a>],
+) -> Result<(Vec<Edit<'a>>, u32), V::Error> {
     let asks = view.keeps_history() || operations.iter().any(Operation::reads);
     let edits = Vec::with_capacity(operations.len() + 1);
-    let mut changes = EditBuilder { view, commit, edits, touched: asks.then(BTreeMap::new) };
+    let mut changes = EditBuilder { view, checked, commit, edits, touched: asks.then(BTreeMap::new) };
     let mut deleted = 0;
     for operation in operations {
         match *operation {
@@ -256,6 +270,7 @@ pub(super) fn operate<'a, V: View>(
             // `range_deletion`, `patches` and `etcd` replace these with deletions and puts.
             Operation::DeleteRange { .. } | Operation::Patch { .. } | Operation::Etcd(_) => {}
             Operation::Step(_)
+            | Operation::StepOf(..)
             | Operation::PinSnapshot { .. }
             | Operation::Since { .. }
             | Operation::HeldBy { .. }
@@ -318,6 +333,8 @@ fn within_time(ms: u64) -> Timestamp {
 /// The edits of one command so far.
 struct EditBuilder<'a, 'v, V> {
     view: &'v V,
+    /// The time at which deletions and changes of expiry find a key alive or expired.
+    checked: Timestamp,
     commit: Timestamp,
     edits: Vec<Edit<'a>>,
     /// The state of each key that this command has changed. `None` if no operation reads.
@@ -389,7 +406,7 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
     fn delete(&mut self, key: &'a [u8]) -> Result<bool, V::Error> {
         let Some(found) = self.found(key)? else { return Ok(false) };
         self.remove(key, found.ends);
-        Ok(found.is_alive(self.commit))
+        Ok(found.is_alive(self.checked))
     }
 
     /// Deletes a stored key and its entry in the expiry index. The caller has read `ends`, which saves another lookup.
@@ -401,7 +418,7 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
     }
 
     fn expire(&mut self, key: &'a [u8], ends: Lifetime) -> Result<(), V::Error> {
-        let Some(found) = self.found(key)?.filter(|found| found.is_alive(self.commit)) else { return Ok(()) };
+        let Some(found) = self.found(key)?.filter(|found| found.is_alive(self.checked)) else { return Ok(()) };
         let written = self.edits.iter().rev().find_map(|edit| {
             let Edit::Put { key: written, value, .. } = edit else { return None };
             (*written == key).then_some(*value)

@@ -18,6 +18,7 @@ use kv_proto::pb::etcd::shard::Call;
 use kv_proto::pb::etcd::shard::call::Kind;
 use prost::Message as _;
 
+use super::decide::View as _;
 use super::etcd::DecodedCall;
 use super::history::COLLECTED_BYTES_MAX;
 use super::overlay::Overlay;
@@ -92,8 +93,8 @@ impl<'c, 's> Footprint<'c, 's> {
             Some(Step::Finish { commit: Some(_) }) => {
                 if let Some(part) = id.and_then(|id| self.prepared.remove(&id)) {
                     bytes += self.part(part)?;
-                } else if let Some((_, _, part)) = self.state.prepared(command) {
-                    bytes += self.part(&Command::decode(&part).map_err(|_| damaged("prepared transaction"))?)?;
+                } else if let Some(finish) = self.state.transactions().finished_by(command) {
+                    bytes += self.part(&Command::decode(&finish.part).map_err(|_| damaged("prepared transaction"))?)?;
                 }
             }
             Some(Step::Finish { commit: None } | Step::Inquire | Step::Forget) => {}
@@ -128,6 +129,7 @@ impl<'c, 's> Footprint<'c, 's> {
                 // An etcd call takes effect only as the sole operation of its command.
                 Operation::Etcd(_)
                 | Operation::Step(_)
+                | Operation::StepOf(..)
                 | Operation::Otherwise
                 | Operation::PinSnapshot { .. }
                 | Operation::Since { .. }

@@ -18,13 +18,11 @@ use super::decide::{Version, View};
 use super::session::Sessions;
 use super::transactions::Transactions;
 use crate::blocking::off_async_threads;
-use crate::command::{Command, Lifetime, SessionTag, Versioned};
+use crate::command::{Lifetime, Versioned};
 use crate::data_engine::rows::{VersionHeader, damaged, read_version};
 use crate::data_engine::{
-    Areas, Buffered, DataError, EtcdShard, LocalReplicaState, PinnedSnapshots, RowHeader, RowValue, Store, Table,
-    TransactionRecord, keys,
+    Areas, Buffered, DataError, EtcdShard, LocalReplicaState, PinnedSnapshots, RowHeader, RowValue, Store, Table, keys,
 };
-use crate::transaction::{Commit, Step};
 
 /// The writes of earlier commands in the chunk. `None` is a deletion.
 type Written<'a> = BTreeMap<&'a [u8], Option<Stored<'a>>>;
@@ -162,16 +160,6 @@ impl<'a, 's> Overlay<'a, 's> {
 
     pub(crate) fn transactions_mut(&mut self) -> &mut Transactions {
         self.transactions
-    }
-
-    /// If `command` resolves a prepared transaction, returns its tag, the decision and the encoded prepare command.
-    pub(crate) fn prepared(&self, command: &Command<'_>) -> Option<(SessionTag, Option<Commit>, Bytes)> {
-        let Some(Step::Finish { commit }) = command.step() else { return None };
-        let tag = command.session?;
-        match self.transactions.txn_record(tag.transaction())? {
-            TransactionRecord::Prepared { command, .. } => Some((tag, commit, command.clone())),
-            TransactionRecord::Committed { .. } => None,
-        }
     }
 
     fn earlier(&self, key: &[u8]) -> Option<Option<&Stored<'a>>> {

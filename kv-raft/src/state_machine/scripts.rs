@@ -17,7 +17,8 @@
 //!
 //! The script's shard is shard 1. The steps of a cross-shard transaction take the same arguments: `prepare` with
 //! `shards=PRIMARY/OTHER` and optionally `latest=MILLIS`; `inquire`; `finish`, which aborts unless it has
-//! `commit=TIMESTAMP` or `commit_otherwise=TIMESTAMP`; and `forget`.
+//! `commit=TIMESTAMP` or `commit_otherwise=TIMESTAMP`; and `forget`. With `attempt.DIVISION=MILLIS` a step names an
+//! attempt that expires then, and with `unnamed=PRIMARY/OTHER` that of a prepare without a name.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -35,13 +36,13 @@ use kv_proto::timestamp::Timestamp;
 use super::decide::{Decision, Edit, Version, View, decide};
 use super::session::{Outcome, Sessions};
 use super::steps::finish;
-use super::transactions::Transactions;
+use super::transactions::{Finish, Transactions};
 use crate::command::{
     Command, Condition, Expected, Expiry, LEASED, Lifetime, NO_OWNER, Operation, Reply, SessionTag, Sums,
 };
 use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{RowValue, TransactionRecord};
-use crate::transaction::{Commit, Prepared, Step, encode_participants};
+use crate::transaction::{Attempt, Commit, Prepared, Step, encode_participants};
 
 #[derive(Default)]
 struct Model {
@@ -113,6 +114,11 @@ fn parse_stamp(text: &str) -> Result<Timestamp, Box<dyn Error>> {
     Ok(Timestamp(Timestamp::from_millis(millis.parse()?).0 + counter.parse::<u64>()?))
 }
 
+fn parse_participants(text: &str) -> Result<Bytes, Box<dyn Error>> {
+    let shards: Result<Vec<_>, _> = text.split('/').map(|shard| shard.parse().map(ShardId)).collect();
+    Ok(encode_participants(&shards?))
+}
+
 impl Model {
     fn write(&mut self, name: &str, arguments: &[Argument]) -> Result<String, Box<dyn Error>> {
         let mut command = Command { session: None, conditions: Vec::new(), operations: Vec::new() };
@@ -123,6 +129,7 @@ impl Model {
         let mut participants = Bytes::new();
         let mut latest = Timestamp(u64::MAX);
         let mut finish = None;
+        let mut attempt = None;
         for argument in arguments {
             let Argument::KeyValue(name, value) = argument else { return Err("arguments are name=value".into()) };
             let (name, key) = name.split_once('.').unwrap_or((name, value));
@@ -177,9 +184,11 @@ impl Model {
                 "exists" => command.conditions.push(condition(Expected::Exists(true))),
                 "alone" => command.conditions.push(condition(Expected::NoOthers(value.as_bytes()))),
                 "absent" => command.conditions.push(condition(Expected::Exists(false))),
-                "shards" => {
-                    let shards: Result<Vec<_>, _> = value.split('/').map(|shard| shard.parse().map(ShardId)).collect();
-                    participants = encode_participants(&shards?);
+                "shards" => participants = parse_participants(value)?,
+                "unnamed" => attempt = Some(Attempt::unnamed(&parse_participants(value)?)),
+                "attempt" => {
+                    let division = std::str::from_utf8(key)?.parse()?;
+                    attempt = Some(Attempt { division, expires: Timestamp::from_millis(value.parse()?) });
                 }
                 "latest" => latest = Timestamp::from_millis(value.parse()?),
                 "commit" => finish = Some(Commit { at: parse_stamp(value)?, otherwise: false }),
@@ -199,7 +208,7 @@ impl Model {
             _ => None,
         };
         if let Some(step) = step {
-            command.operations.insert(0, Operation::Step(step));
+            command.operations.insert(0, Operation::step(attempt, step));
         }
         let tag = |client| SessionTag { client, sequence: Sequence(sequence), lowest_unfinished: Sequence(lowest) };
         command.session = client.map(tag);
@@ -207,25 +216,23 @@ impl Model {
     }
 
     /// Evaluates a command as [`super::apply::Core`] does.
-    fn decide<'a>(&mut self, command: &Command<'a>, prepared: Option<&Command<'a>>) -> (Timestamp, Decision<'a>) {
+    fn decide<'a>(&mut self, command: &Command<'a>, step: Option<&'a Finish>) -> (Timestamp, Decision<'a>) {
         let commit = self.time.max(self.last_commit.next());
         self.sessions.advance(self.time);
-        let (Ok(decision), written) = match (prepared, command.step(), command.session) {
-            (Some(prepared), Some(Step::Finish { commit: at }), Some(tag)) => {
-                (finish(self, tag, at, prepared), at.map_or(commit, |commit| commit.at))
+        let (Ok(decision), written) = match step {
+            Some(step) => {
+                let part = Command::decode(&step.part).unwrap();
+                (finish(self, step, &part), step.commit.map_or(commit, |commit| commit.at))
             }
-            _ => (decide(self, commit, command), commit),
+            None => (decide(self, commit, command), commit),
         };
         self.last_commit = commit.max(written);
         (written, decision)
     }
 
     fn apply(&mut self, command: &Command<'_>) -> String {
-        let txn_record = command.session.and_then(|tag| self.transactions.txn_record(tag.transaction()).cloned());
-        let txn_record =
-            if let Some(TransactionRecord::Prepared { command, .. }) = txn_record { command } else { Bytes::new() };
-        let prepared = Command::decode(&txn_record).ok();
-        let (commit, Decision { reply, edits }) = self.decide(command, prepared.as_ref());
+        let finish = self.transactions.finished_by(command);
+        let (commit, Decision { reply, edits }) = self.decide(command, finish.as_ref());
         let mut out = String::new();
         let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
         let list =
@@ -460,6 +467,11 @@ fn overwritten_versions_are_kept_if_the_keyspace_keeps_history() {
 #[test]
 fn a_cross_shard_transaction_is_not_applied_until_all_participants_have_prepared() {
     run("transactions");
+}
+
+#[test]
+fn no_step_of_one_attempt_counts_for_another() {
+    run("attempts");
 }
 
 #[test]

@@ -28,6 +28,7 @@ use crate::command::{Reply, SessionTag, Sums};
 use crate::data_engine::DataError;
 use crate::data_engine::session_clock::{SessionClock, SessionTime};
 use crate::data_engine::{format1, rows};
+use crate::transaction::ATTEMPT_LIFETIME_MS_MAX;
 
 const CLIENTS_MAX: usize = SHARD_CLIENTS_MAX;
 const REPLIES_MAX: usize = SESSION_REPLIES_MAX;
@@ -46,6 +47,7 @@ const RETRY_WINDOW: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX as u64);
 const EXPIRED_AT_ONCE: usize = 4;
 
 const _: () = assert!(RETRY_WINDOW.as_secs() < IDLE_TIMEOUT.as_secs());
+const _: () = assert!((ATTEMPT_LIFETIME_MS_MAX as u128) < RETRY_WINDOW.as_millis());
 
 /// The stored reply to an applied write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

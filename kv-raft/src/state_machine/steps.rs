@@ -2,18 +2,20 @@
 //! [`crate::transaction`] describes the protocol.
 //!
 //! Invariants: a refusal is final; the first decision stands; a prepared record takes precedence over the client's
-//! session.
+//! session; a step changes only the record of its own attempt; the answer to a named attempt holds until that attempt
+//! has expired.
 //!
 //! Not here: storing transaction records (`transactions`); single-shard commands (`decide`).
 
 use kv_proto::timestamp::Timestamp;
 
 use super::counter;
-use super::decide::{Decision, Edit, View, denial, operate, refusal, snapshot_pin};
+use super::decide::{Decision, Edit, View, denial, operate, operate_as_of, refusal, snapshot_pin};
 use super::session::{Admission, Outcome, StoredReply};
+use super::transactions::Finish;
 use crate::command::{Command, EncodedCommand, Operation, Reply, SessionTag};
 use crate::data_engine::TransactionRecord;
-use crate::transaction::{Commit, PRIMARY_PART, Prepared, Step, decode_participants, is_staged};
+use crate::transaction::{Attempt, Commit, PRIMARY_PART, Prepared, Step, decode_participants, is_staged};
 
 /// Evaluates a step at `commit`. [`finish`] handles the step that resolves a prepared transaction.
 pub(super) fn decide<'a, V: View>(
@@ -23,23 +25,34 @@ pub(super) fn decide<'a, V: View>(
     step: Step<'a>,
 ) -> Result<Decision<'a>, V::Error> {
     let Some(tag) = command.session else { return Ok(unchanged(Reply::SessionStale)) };
+    let attempt = command.attempt();
+    let record = view.transactions().txn_record(tag.transaction());
+    let prepared = if let Some(TransactionRecord::Prepared { command, .. }) = record { Some(command) } else { None };
+    let is_own = record.is_some_and(|record| record.belongs_to(attempt));
     match step {
-        Step::Prepare { latest, .. } => {
-            if let Some(TransactionRecord::Prepared { command: before, .. }) =
-                view.transactions().txn_record(tag.transaction())
-                && !is_same(before, command)
-            {
-                // This retry was routed to different shards or keys. The first attempt must be resolved before it.
-                return Ok(unchanged(Reply::Locked));
-            }
-            prepare(view, commit, command, tag, latest)
+        // The prepared attempt must be resolved first.
+        Step::Prepare { .. } if prepared.is_some_and(|before| !is_own || !is_same(before, command)) => {
+            Ok(unchanged(Reply::Locked))
         }
-        Step::Inquire | Step::Finish { .. } => Ok(abort_unless_prepared(view, tag)),
+        Step::Prepare { latest, .. } => prepare(view, commit, command, tag, latest),
+        // The prepared attempt will settle the session, so this one never prepares here.
+        Step::Inquire | Step::Finish { .. } if prepared.is_some() && !is_own => Ok(unchanged(Reply::Aborted)),
+        Step::Inquire | Step::Finish { .. } => Ok(abort_unless_prepared(view, commit, tag, attempt)),
         Step::Forget => {
-            let is_over =
-                matches!(view.transactions().txn_record(tag.transaction()), Some(TransactionRecord::Committed { .. }));
+            let is_over = is_own && prepared.is_none();
             let edits = is_over.then_some(Edit::SetTransaction { id: tag.transaction(), txn_record: None });
             Ok(Decision { reply: Reply::Written { commit, deleted: 0 }, edits: edits.into_iter().collect() })
+        }
+    }
+}
+
+/// Returns the reply to a single-shard write if a cross-shard attempt of the same write forbids it. The keys need not
+/// conflict, because that attempt may have only conditions here.
+pub(super) fn other_attempt<V: View>(view: &V, tag: SessionTag) -> Option<Reply> {
+    match view.transactions().txn_record(tag.transaction()).filter(|record| record.attempt().is_some())? {
+        TransactionRecord::Prepared { .. } => Some(Reply::Locked),
+        TransactionRecord::Committed { .. } => {
+            (view.sessions().admit(&tag) == Admission::Fresh).then_some(Reply::SessionStale)
         }
     }
 }
@@ -58,6 +71,7 @@ fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
         !matches!(
             operation,
             Operation::Step(_)
+                | Operation::StepOf(..)
                 | Operation::PinSnapshot { .. }
                 | Operation::Since { .. }
                 | Operation::HeldBy { .. }
@@ -117,9 +131,13 @@ fn prepare<'a, V: View>(
     tag: SessionTag,
     latest: Timestamp,
 ) -> Result<Decision<'a>, V::Error> {
+    let attempt = command.attempt();
     let known = known(view, tag);
     if let Some(reply) = known.as_ref().filter(|reply| **reply != Reply::Aborted) {
-        return Ok(unchanged(reply.clone()));
+        return Ok(repeat(view, tag, attempt, reply.clone()));
+    }
+    if known.is_none() && has_expired(attempt, commit) {
+        return Ok(unchanged(Reply::ClockAhead { commit }));
     }
     if view.transactions().lock_out(command) {
         return Ok(unchanged(Reply::Locked));
@@ -136,7 +154,7 @@ fn prepare<'a, V: View>(
     }
     if known.is_some() {
         // The client may have seen the abort, so the transaction must not prepare now.
-        return Ok(unchanged(Reply::Aborted));
+        return Ok(repeat(view, tag, attempt, Reply::Aborted));
     }
     if command.has_adds()
         && let Some(decision) = counter::check_adds(view, commit, command)?
@@ -158,8 +176,8 @@ fn prepare<'a, V: View>(
             expiring.push(position);
         }
     }
-    let txn_record =
-        TransactionRecord::Prepared { command: EncodedCommand::new(command).as_bytes().clone(), prepared, expiring };
+    let encoded = EncodedCommand::new(command).as_bytes().clone();
+    let txn_record = TransactionRecord::Prepared { command: encoded, prepared, expiring, attempt };
     // The locks keep the state unchanged until the commit, but time may pass, so pin the snapshot now.
     let snapshot_pin = snapshot_pin(command);
     let edits = snapshot_pin
@@ -177,18 +195,44 @@ fn deletes<V: View>(view: &V, commit: Timestamp, operations: &[Operation<'_>]) -
 
 /// Returns the transaction's state, and aborts it if it has not prepared. The abort is recorded even if the session
 /// table is full, because the other participants are waiting.
-fn abort_unless_prepared<'a, V: View>(view: &V, tag: SessionTag) -> Decision<'a> {
-    known(view, tag).filter(|reply| *reply != Reply::SessionsFull).map_or_else(
-        || Decision { reply: Reply::Aborted, edits: vec![Edit::Settle { tag, outcome: Some(Outcome::Refused) }] },
-        unchanged,
-    )
+fn abort_unless_prepared<'a, V: View>(
+    view: &V,
+    commit: Timestamp,
+    tag: SessionTag,
+    attempt: Option<Attempt>,
+) -> Decision<'a> {
+    match known(view, tag).filter(|reply| *reply != Reply::SessionsFull) {
+        Some(reply) => repeat(view, tag, attempt, reply),
+        // The shard may have applied the part and forgotten it.
+        None if has_expired(attempt, commit) => unchanged(Reply::SessionStale),
+        None => Decision { reply: Reply::Aborted, edits: vec![Edit::Settle { tag, outcome: Some(Outcome::Refused) }] },
+    }
 }
 
-/// Commits or aborts a prepared transaction. `prepared` is its prepare command.
+fn has_expired(attempt: Option<Attempt>, now: Timestamp) -> bool {
+    attempt.is_some_and(|attempt| now > attempt.expires)
+}
+
+/// Gives a known state as the reply. Unless the part is prepared, that promises never to prepare it, so the session must
+/// outlive the attempt.
+fn repeat<'a, V: View>(view: &V, tag: SessionTag, attempt: Option<Attempt>, reply: Reply) -> Decision<'a> {
+    if attempt.is_none() || matches!(reply, Reply::Prepared(_) | Reply::PreparedAdds(..) | Reply::SessionsFull) {
+        return unchanged(reply);
+    }
+    // The primary's record may be older than the session.
+    let outcome = match (view.transactions().txn_record(tag.transaction()), view.sessions().admit(&tag)) {
+        (Some(TransactionRecord::Committed { commit, deleted, .. }), Admission::Fresh | Admission::Full) => {
+            Some(Outcome::Written(StoredReply { commit: commit.at, deleted: *deleted, otherwise: commit.otherwise }))
+        }
+        _ => None,
+    };
+    Decision { reply, edits: vec![Edit::Settle { tag, outcome }] }
+}
+
+/// Commits or aborts a prepared transaction. `prepared` is its decoded prepare command.
 pub(super) fn finish<'a, V: View>(
     view: &V,
-    tag: SessionTag,
-    commit: Option<Commit>,
+    &Finish { tag, commit, prepared_at, .. }: &Finish,
     prepared: &Command<'a>,
 ) -> Result<Decision<'a>, V::Error> {
     let id = tag.transaction();
@@ -201,13 +245,17 @@ pub(super) fn finish<'a, V: View>(
     };
     let Commit { at, otherwise } = commit;
     let (then, instead) = prepared.either();
-    let (mut edits, deleted) = operate(view, at, if otherwise { instead.unwrap_or_default() } else { then })?;
+    let attempt = prepared.attempt();
+    // Replicas of older builds apply an unnamed part to the keys that are alive at the commit.
+    let checked = if attempt.is_some() { prepared_at } else { at };
+    let operations = if otherwise { instead.unwrap_or_default() } else { then };
+    let (mut edits, deleted) = operate_as_of(view, checked, at, operations)?;
     let decided = match prepared.step() {
         Some(Step::Prepare { participants, began, .. }) => {
             let is_first_part = !is_staged(participants) || tag.sequence == PRIMARY_PART;
             let participants = decode_participants(participants);
             let is_primary = is_first_part && participants.len() > 1 && participants.first() == Some(&view.shard());
-            is_primary.then(|| Box::new(TransactionRecord::Committed { participants, began, commit, deleted }))
+            is_primary.then(|| Box::new(TransactionRecord::Committed { participants, began, commit, deleted, attempt }))
         }
         _ => None,
     };

@@ -9,9 +9,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::command::Command;
+use bytes::Bytes;
+use kv_proto::timestamp::Timestamp;
+
+use crate::command::{Command, SessionTag};
 use crate::data_engine::{Access, DataError, Locks, TransactionRecord, accesses, ranges};
-use crate::transaction::TransactionId;
+use crate::transaction::{Commit, Step, TransactionId};
+
+/// A finish step together with the prepared part that it resolves.
+pub(crate) struct Finish {
+    pub(crate) tag: SessionTag,
+    /// `None` aborts.
+    pub(crate) commit: Option<Commit>,
+    /// The encoded prepare command.
+    pub(crate) part: Bytes,
+    /// When the part was prepared.
+    pub(crate) prepared_at: Timestamp,
+}
 
 /// The records of a shard's unresolved transactions.
 #[derive(Default)]
@@ -35,6 +49,17 @@ impl Transactions {
 
     pub(crate) fn txn_record(&self, id: TransactionId) -> Option<&TransactionRecord> {
         self.records.get(&id)
+    }
+
+    /// Returns `None` unless `command` resolves a prepared part.
+    pub(crate) fn finished_by(&self, command: &Command<'_>) -> Option<Finish> {
+        let Some(Step::Finish { commit }) = command.step() else { return None };
+        let tag = command.session?;
+        let record = self.txn_record(tag.transaction()).filter(|record| record.belongs_to(command.attempt()))?;
+        let TransactionRecord::Prepared { command: part, prepared, .. } = record else { return None };
+        // A part that was prepared after the commit repeats one that this shard has applied and forgotten.
+        let commit = commit.filter(|commit| command.attempt().is_none() || prepared.commit <= commit.at);
+        Some(Finish { tag, commit, part: part.clone(), prepared_at: prepared.commit })
     }
 
     /// Adds a record from its stored row.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kv_node_state::router::creating;
 use kv_proto::errors::ServiceError;
-use kv_proto::levels::{SCHEDULES, STAGED_TRANSACTIONS, TRANSACTIONS};
+use kv_proto::levels::{NAMED_ATTEMPTS, SCHEDULES, STAGED_TRANSACTIONS, TRANSACTIONS};
 use kv_proto::limits::{
     EXPIRES_MS_MAX, KEYSPACE_SHARDS_MAX, SNAPSHOT_MS_MAX, STAGED_PARTS_MAX, TIMEOUT_MS_MAX, TRANSACTION_SHARDS_MAX,
 };
@@ -14,7 +14,7 @@ use kv_proto::pb::v1::{ParticipateRequest, ParticipateResponse, ResponseHeader, 
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
 use kv_raft::command::{Operation, Sums, Versioned};
-use kv_raft::transaction::{Commit, Prepared, Step, is_staged};
+use kv_raft::transaction::{Attempt, Commit, Prepared, Step, is_staged};
 
 use super::key_writes::KeyWrites;
 use super::take_snapshot::pin_operations;
@@ -36,6 +36,12 @@ const SHARD_BYTES: usize = 8;
 
 fn writes(request: &ParticipateRequest) -> Writes<'_> {
     Writes { conditions: &request.conditions, operations: &request.operations, otherwise: &request.otherwise }
+}
+
+/// Returns the attempt that a step names.
+fn attempt(request: &ParticipateRequest) -> Option<Attempt> {
+    let attempt = Attempt { division: request.attempt_division, expires: Timestamp(request.attempt_expires) };
+    (attempt.expires.0 != 0).then_some(attempt)
 }
 
 impl Kind for ParticipateRequest {
@@ -105,7 +111,9 @@ impl Kind for ParticipateRequest {
     }
 
     fn level(&self) -> u32 {
-        let own = if is_staged(&self.participants) {
+        let own = if attempt(self).is_some() {
+            NAMED_ATTEMPTS
+        } else if is_staged(&self.participants) {
             STAGED_TRANSACTIONS
         } else if self.since == 0 {
             TRANSACTIONS
@@ -172,7 +180,7 @@ impl Write for ParticipateRequest {
             TransactionStep::Forget => Step::Forget,
         };
         let mut operations = Vec::with_capacity(4 + self.operations.len() + self.otherwise.len());
-        operations.push(Operation::Step(step));
+        operations.push(Operation::step(attempt(self), step));
         operations.extend(pin_operations(self.keep_ms, self.since));
         writes(self).changes(keys, operations, self.has_otherwise)
     }

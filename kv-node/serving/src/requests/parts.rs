@@ -51,6 +51,26 @@ pub struct TransactionPart {
     pub pin: Option<Box<SnapshotPin>>,
 }
 
+impl TransactionPart {
+    /// Returns the operations of both branches.
+    pub fn all_operations(&self) -> impl Iterator<Item = &WriteOperation> {
+        self.operations.iter().chain(self.otherwise.iter().flatten())
+    }
+
+    /// Returns the keys that the part reads or changes. A range counts as its first key.
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        let read = self.conditions.iter().map(|(_, condition)| &condition.key);
+        let kept = self.kept.iter().map(|range| &range.start);
+        read.chain(self.all_operations().map(WriteOperation::key)).chain(kept).map(|key| &key[..])
+    }
+
+    /// Returns whether the response depends on what the part finds: its deletes are counted, and its adds have sums.
+    #[must_use]
+    pub fn has_results(&self) -> bool {
+        self.all_operations().any(|write| matches!(write.operation, Some(Operation::Delete(_) | Operation::Add(_))))
+    }
+}
+
 /// Divides a batch into its parts, with the primary shard first.
 pub fn parts(
     request: &Request,
@@ -152,6 +172,8 @@ pub enum Verdict {
         /// How many deletes found a key.
         deleted: u32,
     },
+    /// The transaction was committed, but a participant no longer remembers its part, and may have prepared it again.
+    PartlyForgotten(Commit),
     /// A condition does not hold.
     Refused {
         /// The index of the first failed condition.
@@ -179,7 +201,7 @@ impl Verdict {
     #[must_use]
     pub fn label(&self) -> &'static str {
         match self {
-            Self::Committed { .. } => "committed",
+            Self::Committed { .. } | Self::PartlyForgotten(_) => "committed",
             Self::Refused { .. } | Self::AddRefused(_) => "refused",
             Self::Aborted => "yielded",
             Self::Forgotten | Self::Undecided { .. } => "failed",
@@ -241,6 +263,7 @@ pub fn combine_votes(answers: Vec<Result<ParticipateResponse, ServiceError>>) ->
         commit,
         deleted: if commit.otherwise { deleted_otherwise } else { deleted },
     };
+    let has_declined = aborted || forgotten || refused.is_some() || refused_add.is_some();
     // A bound is reported only once all conditions are known to hold. Otherwise the duplicate of a completed transfer
     // could be reported as an overdraft.
     if let (Some(add), None, None, None, false) = (refused_add, committed, &refused, &open, aborted || forgotten) {
@@ -249,6 +272,7 @@ pub fn combine_votes(answers: Vec<Result<ParticipateResponse, ServiceError>>) ->
     match (committed, refused, open) {
         // The response needs the delete counts of all participants.
         (Some(_), _, Some(error)) => Verdict::Undecided { error, prepared: true },
+        (Some(commit), _, None) if has_declined || at > commit.at => Verdict::PartlyForgotten(commit),
         (Some(commit), _, None) => all_of(commit),
         (None, Some((condition, current)), _) => Verdict::Refused { condition, current },
         (None, None, _) if aborted => Verdict::Aborted,
@@ -289,7 +313,7 @@ pub fn response(
         }
         Verdict::AddRefused(_) => Ok(response),
         Verdict::Aborted => Err(yielded(began)),
-        Verdict::Forgotten => Err(ServiceError::SessionStale { sequence }),
+        Verdict::Forgotten | Verdict::PartlyForgotten(_) => Err(ServiceError::SessionStale { sequence }),
         Verdict::Undecided { error, .. } => Err(error),
     }
 }

@@ -95,7 +95,7 @@ impl Server {
                     },
                     // The condition now holds, but the session has recorded the refusal. The client handles that when
                     // it retries, and would not expect it from its first attempt.
-                    Err(ServiceError::SessionStale { .. }) => break,
+                    Err(ServiceError::Yielded { .. } | ServiceError::SessionStale { .. }) => break,
                     Err(error) => return self.failed(&call, error),
                 };
             }

@@ -9,6 +9,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{ParticipateRequest, ReleaseSnapshotRequest, TransactionState, TransactionStep};
 use kv_raft::replica::{ProposeResult, ResultSlot};
+use kv_raft::transaction::Attempt;
 
 use crate::requests::{self, Keys, PageEncoding, local, validate};
 
@@ -68,6 +69,19 @@ pub(super) fn response(
     {
         let range = KeyRange::new(kept.start.clone(), kept.end.clone());
         if !range.is_some_and(|range| call.holds(&range)) {
+            answer.set_state(TransactionState::Aborted);
+        }
+    }
+    // The state machine answers an inquiry without a name for whichever attempt it has prepared.
+    if let (Request::Participate(step), Response::Participate(answer)) = (request, &mut response)
+        && step.step() == TransactionStep::Inquire
+        && !step.participants.is_empty()
+        && answer.state() == TransactionState::Prepared
+    {
+        let transaction = validate::session_tag(requests::header(request)).map(|tag| tag.transaction());
+        let prepared = transaction.and_then(|transaction| call.replica.prepared_attempt(transaction));
+        // If the part has been resolved meanwhile, the inquiry is repeated.
+        if prepared.ok_or_else(|| errors::locked(call.shard.id()))? != Attempt::unnamed(&step.participants) {
             answer.set_state(TransactionState::Aborted);
         }
     }

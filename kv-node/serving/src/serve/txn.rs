@@ -8,5 +8,6 @@ mod heartbeats;
 pub(super) mod coordinator;
 pub(super) mod resolve;
 pub(super) mod wait;
+mod recovery;
 mod bounds;
 mod reference;

@@ -192,6 +192,12 @@ impl Locks {
         self.table.read().transactions.values().map(|locked| locked.transaction.clone()).collect()
     }
 
+    /// Returns a transaction if it is prepared.
+    pub(crate) fn prepared(&self, id: TransactionId) -> Option<UnresolvedTransaction> {
+        let table = self.table.read();
+        table.transactions.get(&id).map(|locked| &locked.transaction).filter(|one| one.committed.is_none()).cloned()
+    }
+
     /// Returns the oldest transaction that still holds locks.
     pub(crate) fn oldest(&self) -> Option<UnresolvedTransaction> {
         if self.is_idle() {

@@ -15,7 +15,7 @@ use crate::command::{Command, Condition, Expected, Operation};
 use crate::data_engine::error::DataError;
 use crate::data_engine::rows;
 use crate::transaction::{
-    Commit, Prepared, Step, TransactionId, UnresolvedTransaction, decode_participants, encode_participants,
+    Attempt, Commit, Prepared, Step, TransactionId, UnresolvedTransaction, decode_participants, encode_participants,
 };
 
 /// A shard's record of one cross-shard transaction.
@@ -29,9 +29,11 @@ pub(crate) enum TransactionRecord {
         prepared: Prepared,
         /// The indexes of conditions on keys that have an expiry time.
         expiring: Vec<u32>,
+        /// The attempt that `command` names.
+        attempt: Option<Attempt>,
     },
     /// The commit decision, which only the primary shard keeps.
-    Committed { participants: Vec<ShardId>, began: Timestamp, commit: Commit, deleted: u32 },
+    Committed { participants: Vec<ShardId>, began: Timestamp, commit: Commit, deleted: u32, attempt: Option<Attempt> },
 }
 
 /// [`TransactionRecord`] as it is stored.
@@ -55,27 +57,53 @@ struct TransactionRow {
     otherwise: bool,
     #[prost(uint32, tag = "8")]
     deleted_otherwise: u32,
+    #[prost(fixed64, tag = "9")]
+    attempt_division: u64,
+    /// 0 unless the prepare named its attempt.
+    #[prost(uint64, tag = "10")]
+    attempt_expires: u64,
 }
 
 impl TransactionRecord {
+    /// Returns the attempt that the prepare named.
+    pub(crate) fn attempt(&self) -> Option<Attempt> {
+        let (Self::Prepared { attempt, .. } | Self::Committed { attempt, .. }) = self;
+        *attempt
+    }
+
+    /// Returns whether a step that names `attempt` means this record. A step without a name means any unnamed record.
+    pub(crate) fn belongs_to(&self, attempt: Option<Attempt>) -> bool {
+        if self.attempt().is_some() || attempt.is_none() {
+            return self.attempt() == attempt;
+        }
+        let own = match self {
+            Self::Prepared { command, .. } => Command::decode(command).ok().and_then(|part| attempt_of_prepare(&part)),
+            Self::Committed { participants, .. } => Some(Attempt::unnamed(&encode_participants(participants))),
+        };
+        own == attempt
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
+        let (attempt_division, attempt_expires) =
+            self.attempt().map_or((0, 0), |attempt| (attempt.division, attempt.expires.0));
+        let row = TransactionRow { attempt_division, attempt_expires, ..TransactionRow::default() };
         rows::encode(&match self {
-            Self::Prepared { command, prepared, expiring } => TransactionRow {
+            Self::Prepared { command, prepared, expiring, .. } => TransactionRow {
                 command: command.clone(),
                 commit: prepared.commit.0,
                 otherwise: prepared.otherwise,
                 deleted: prepared.deleted,
                 deleted_otherwise: prepared.deleted_otherwise,
                 expiring: expiring.clone(),
-                ..TransactionRow::default()
+                ..row
             },
-            Self::Committed { participants, began, commit, deleted } => TransactionRow {
+            Self::Committed { participants, began, commit, deleted, .. } => TransactionRow {
                 commit: commit.at.0,
                 otherwise: commit.otherwise,
                 deleted: *deleted,
                 participants: encode_participants(participants),
                 began: began.0,
-                ..TransactionRow::default()
+                ..row
             },
         })
     }
@@ -85,12 +113,20 @@ impl TransactionRecord {
         let at = Timestamp(row.commit);
         let otherwise = row.otherwise;
         let deleted = row.deleted;
+        let attempt = Some(Attempt { division: row.attempt_division, expires: Timestamp(row.attempt_expires) })
+            .filter(|attempt| attempt.expires.0 != 0);
         Ok(if row.command.is_empty() {
             let participants = decode_participants(&row.participants);
-            Self::Committed { participants, began: Timestamp(row.began), commit: Commit { at, otherwise }, deleted }
+            Self::Committed {
+                participants,
+                began: Timestamp(row.began),
+                commit: Commit { at, otherwise },
+                deleted,
+                attempt,
+            }
         } else {
             let prepared = Prepared { commit: at, otherwise, deleted, deleted_otherwise: row.deleted_otherwise };
-            Self::Prepared { command: row.command, prepared, expiring: row.expiring }
+            Self::Prepared { command: row.command, prepared, expiring: row.expiring, attempt }
         })
     }
 
@@ -98,7 +134,7 @@ impl TransactionRecord {
         let finish_queued = Arc::default();
         match self {
             Self::Committed { participants, began, commit, .. } => {
-                let mut transaction = UnresolvedTransaction::new(id, participants.clone(), *began);
+                let mut transaction = UnresolvedTransaction::new(id, self.attempt(), participants.clone(), *began);
                 transaction.committed = Some(*commit);
                 Ok(Locked {
                     transaction,
@@ -109,7 +145,7 @@ impl TransactionRecord {
                     finish_queued,
                 })
             }
-            Self::Prepared { command, prepared, expiring } => {
+            Self::Prepared { command, prepared, expiring, .. } => {
                 let damaged = || rows::damaged("prepared transaction");
                 let bytes = command.len();
                 let command = Command::decode(command).map_err(|_| damaged())?;
@@ -125,12 +161,18 @@ impl TransactionRecord {
                     keys.push((condition.key.to_vec(), Access::Write));
                 }
                 let ranges = ranges(&command).collect();
-                let mut transaction = UnresolvedTransaction::new(id, participants, began);
+                let mut transaction = UnresolvedTransaction::new(id, self.attempt(), participants, began);
                 transaction.is_snapshot = pins_snapshot(&command);
                 Ok(Locked { transaction, commit: prepared.commit, keys, ranges, bytes, finish_queued })
             }
         }
     }
+}
+
+/// Returns the attempt of a prepare, named or not, and `None` for any other command.
+pub(crate) fn attempt_of_prepare(command: &Command<'_>) -> Option<Attempt> {
+    let Some(Step::Prepare { participants, .. }) = command.step() else { return None };
+    Some(command.attempt().unwrap_or_else(|| Attempt::unnamed(participants)))
 }
 
 /// Returns the keys that a command reads and writes. Removals of expired keys are omitted, because they never wait.
@@ -149,6 +191,7 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         Operation::Collect { .. }
         | Operation::Release { .. }
         | Operation::Step(_)
+        | Operation::StepOf(..)
         | Operation::PinSnapshot { .. }
         | Operation::Since { .. }
         | Operation::HeldBy { .. }

@@ -180,7 +180,7 @@ impl Evaluation<'_> {
                     *position = evaluated.position;
                 }
             }
-            let after_step = usize::from(matches!(operations.first(), Some(Operation::Step(_))));
+            let after_step = usize::from(operations.first().is_some_and(Operation::is_step));
             operations.splice(after_step..after_step, assumptions.map(Operation::Assume));
         }
         commands::encode(call, request, keys, PageEncoding::Whole, (conditions, operations))

@@ -18,7 +18,7 @@ use kv_node_state::errors::{cause, deadline as late, internal, no_time, outcome_
 use kv_node_state::router::Space;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
-use kv_proto::levels::TRANSACTIONS;
+use kv_proto::levels::{NAMED_ATTEMPTS, TRANSACTIONS};
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{
@@ -28,7 +28,7 @@ use kv_proto::pb::v1::{
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Sums;
 use kv_raft::failpoint;
-use kv_raft::transaction::encode_participants;
+use kv_raft::transaction::{Attempt, encode_participants};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::bounds::confirmed_verdict;
@@ -59,6 +59,10 @@ impl Server {
     /// Returns whether a request with keys in several shards can run as a transaction.
     pub(in crate::serve) fn may_span_shards(&self, request: &Request) -> bool {
         requests::may_span_shards(request) && self.shared.host.context().level() >= TRANSACTIONS
+    }
+
+    pub(super) fn names_attempts(&self) -> bool {
+        self.shared.host.context().level() >= NAMED_ATTEMPTS
     }
 
     /// Runs a cross-shard request. If a request without a session is aborted in favour of another transaction, it is
@@ -109,12 +113,18 @@ impl Server {
         let parts = parts(request, &routing, &space)?;
         let cipher = if counters::has_adds(request) { self.shared.cipher(space.id.0)? } else { None };
         let _ticket = self.admit_transaction(header, &space, &parts, deadline).await?;
-        let PrepareOutcome { verdict, transaction, began, seen, sums } =
+        let PrepareOutcome { mut verdict, transaction, began, seen, sums } =
             Box::pin(self.try_to_commit(header, &parts, deadline)).await?;
         let mut succeeded = false;
         if let Verdict::Committed { commit, .. } = &verdict {
             succeeded = !commit.otherwise;
             self.spawn_resolution(transaction.clone(), Resolution::Commit(*commit));
+        } else if let Verdict::PartlyForgotten(commit) = verdict {
+            self.spawn_resolution(transaction.clone(), Resolution::Query);
+            if !parts.iter().any(|(_, part)| part.has_results()) {
+                succeeded = !commit.otherwise;
+                verdict = Verdict::Committed { commit, deleted: 0 };
+            }
         }
         let answered_by = self.header_of(&transaction, seen);
         if let Verdict::AddRefused(add) = verdict {
@@ -142,8 +152,7 @@ impl Server {
     ) -> Result<CoordinatorTicket<'_>, ServiceError> {
         let mut keys = BTreeSet::new();
         for (_, part) in parts {
-            let operations = part.operations.iter().chain(part.otherwise.iter().flatten());
-            keys.extend(operations.map(|operation| space.encode(operation.key())));
+            keys.extend(part.all_operations().map(|operation| space.encode(operation.key())));
         }
         let priority = match (header.reserve, header.began) {
             (0, 0) => Priority::New,
@@ -223,10 +232,12 @@ impl Server {
         let own = header.session.is_none().then(|| self.coordinator.sequencer.begin());
         let session = header.session.clone().or_else(|| own.as_ref().map(|write| write.session()));
         let session = session.ok_or_else(|| internal("a transaction has no session", Outcome::NotApplied))?;
-        let mut transaction = TransactionRef::new(session, parts.iter().map(|(shard, _)| *shard).collect());
+        let now = self.shared.clock.stamp().ok_or_else(no_time)?;
+        let division = parts.iter().map(|(shard, part)| (*shard, part.keys()));
+        let attempt = self.names_attempts().then(|| Attempt::new(now, division));
+        let mut transaction = TransactionRef::new(session, attempt, parts.iter().map(|(shard, _)| *shard).collect());
         transaction.reserve = header.reserve;
         // A retried transaction keeps its age, and thus its wound-wait priority.
-        let now = self.shared.clock.stamp().ok_or_else(no_time)?;
         let began = Some(Timestamp(header.began)).filter(|began| began.0 != 0 && *began < now).unwrap_or(now);
         let left = deadline.saturating_duration_since(Instant::now());
         let ahead = u64::try_from((left + self.shared.config.clock_offset_max * 2).as_millis()).unwrap_or(u64::MAX);
@@ -433,8 +444,7 @@ pub(super) fn abort_error(error: ServiceError, began: Timestamp) -> ServiceError
     if let ServiceError::DeadlineExceeded { stage, .. } = error {
         return ServiceError::DeadlineExceeded { stage, outcome: Outcome::NotApplied };
     }
-    // The participants remember the sequence as refused. After a merge a single shard would answer a repeat with
-    // `SESSION_STALE`, so the client needs a new sequence.
+    // The participants remember the sequence as refused, so the client needs a new one.
     let was_reshaped = matches!(error, ServiceError::StaleRoute { .. } | ServiceError::NotReady { .. });
     if error.outcome() == Outcome::NotApplied && !was_reshaped { error } else { yielded(began) }
 }

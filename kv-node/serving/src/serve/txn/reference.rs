@@ -2,14 +2,16 @@
 
 use kv_proto::ids::{ClientId, ShardId};
 use kv_proto::pb::v1::{ParticipateRequest, RequestHeader, Session, TransactionStep};
-use kv_raft::transaction::{PRIMARY_PART, TransactionId, UnresolvedTransaction};
+use kv_raft::transaction::{Attempt, PRIMARY_PART, TransactionId, UnresolvedTransaction, encode_participants};
 
 use crate::requests::validate;
 
-/// Identifies a transaction and its participants in protocol steps.
+/// Identifies one attempt of a transaction, and its participants, in protocol steps.
 #[derive(Clone)]
 pub(super) struct TransactionRef {
     pub(super) session: Session,
+    /// `None` until the cluster has reached [`kv_proto::levels::NAMED_ATTEMPTS`].
+    pub(super) attempt: Option<Attempt>,
     /// The shard of each part, with the primary shard first. The parts of one shard are adjacent.
     pub(super) participants: Vec<ShardId>,
     /// The id under which the transaction reserved its keys after a conflict, or 0.
@@ -19,21 +21,21 @@ pub(super) struct TransactionRef {
 
 impl TransactionRef {
     /// Names a transaction that has one part in each of these shards.
-    pub(super) fn new(session: Session, participants: Vec<ShardId>) -> Self {
-        Self { session, participants, reserve: 0, is_staged: false }
+    pub(super) fn new(session: Session, attempt: Option<Attempt>, participants: Vec<ShardId>) -> Self {
+        Self { session, attempt, participants, reserve: 0, is_staged: false }
     }
 
     /// Names the staged transaction that uses this client id.
-    pub(super) fn staged(client: ClientId, participants: Vec<ShardId>) -> Self {
+    pub(super) fn staged(client: ClientId, attempt: Option<Attempt>, participants: Vec<ShardId>) -> Self {
         let session = session_of(TransactionId { client, sequence: PRIMARY_PART });
-        Self { session, participants, reserve: 0, is_staged: true }
+        Self { session, attempt, participants, reserve: 0, is_staged: true }
     }
 
     /// Builds the request for one step of each part.
     pub(super) fn steps(&self, step: TransactionStep) -> impl Iterator<Item = ParticipateRequest> {
         self.participants.iter().zip(0..).map(move |(shard, part)| {
             let sequence = self.session.sequence + if self.is_staged { part } else { 0 };
-            step_request(Session { sequence, ..self.session.clone() }, *shard, step)
+            self.request(Session { sequence, ..self.session.clone() }, *shard, step)
         })
     }
 
@@ -44,28 +46,34 @@ impl TransactionRef {
 
     /// Builds the request for one step at one participant. For a staged transaction, it names the first part.
     pub(super) fn step(&self, shard: ShardId, step: TransactionStep) -> ParticipateRequest {
-        step_request(self.session.clone(), shard, step)
+        self.request(self.session.clone(), shard, step)
     }
-}
 
-impl From<&UnresolvedTransaction> for TransactionRef {
-    fn from(unfinished: &UnresolvedTransaction) -> Self {
-        let participants = unfinished.participants.clone();
-        if unfinished.is_staged {
-            return Self::staged(unfinished.id.client, participants);
+    /// Names the attempt that has prepared a part. With `may_name`, steps name it even if its prepare did not.
+    pub(super) fn of_part(part: &UnresolvedTransaction, may_name: bool) -> Self {
+        let attempt = (part.is_named || may_name).then_some(part.attempt);
+        let participants = part.participants.clone();
+        if part.is_staged {
+            return Self::staged(part.id.client, attempt, participants);
         }
-        Self::new(session_of(unfinished.id), participants)
+        Self::new(session_of(part.id), attempt, participants)
+    }
+
+    fn request(&self, session: Session, shard: ShardId, step: TransactionStep) -> ParticipateRequest {
+        let header = RequestHeader { shard_id: shard.0, session: Some(session), ..Default::default() };
+        let mut request = ParticipateRequest { header: Some(header), step: step.into(), ..Default::default() };
+        if let Some(Attempt { division, expires }) = self.attempt {
+            (request.attempt_division, request.attempt_expires) = (division, expires.0);
+        } else if step == TransactionStep::Inquire && !self.is_staged {
+            request.participants = encode_participants(&self.participants);
+        }
+        request
     }
 }
 
 /// Returns the shard that a step is addressed to.
 pub(super) fn shard_of(step: &ParticipateRequest) -> ShardId {
     ShardId(step.header.as_ref().map_or(0, |header| header.shard_id))
-}
-
-fn step_request(session: Session, shard: ShardId, step: TransactionStep) -> ParticipateRequest {
-    let header = RequestHeader { shard_id: shard.0, session: Some(session), ..Default::default() };
-    ParticipateRequest { header: Some(header), step: step.into(), ..Default::default() }
 }
 
 fn session_of(TransactionId { client, sequence }: TransactionId) -> Session {

@@ -23,23 +23,24 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::failpoint;
 use kv_raft::panics::{Scope, contain_future};
 use kv_raft::ticks;
-use kv_raft::transaction::{Commit, TransactionId, UnresolvedTransaction};
+use kv_raft::transaction::{Attempt, Commit, TransactionId, UnresolvedTransaction};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::heartbeats::Heartbeats;
+use super::recovery::Recovery;
 use super::reference::{TransactionRef, shard_of};
-use crate::requests::parts::{Verdict, combine_votes};
 use crate::serve::Server;
 
 /// Interval at which a leader polls for abandoned transactions.
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Number of polls after which an unresolved transaction is presumed abandoned or blocked. Normal ones take a few round
-/// trips. The count doubles after each failed resolution.
+/// trips. The count doubles after each failed resolution, up to [`POLLS_BETWEEN_RECOVERIES_MAX`].
 const POLLS_BEFORE_RECOVERY: u32 = 4;
+const POLLS_BETWEEN_RECOVERIES_MAX: u32 = 16;
 
 /// How long a transaction may hold locks before even a younger waiter resolves it.
 const LOCK_GRACE: Duration = Duration::from_millis(250);
@@ -58,8 +59,8 @@ pub(in crate::serve) struct Coordinator {
     /// Issues sequence numbers for batches without a client session.
     pub(super) sequencer: Arc<Lane>,
     pub(super) queue: CoordinatorQueue,
-    /// The transactions that this node is resolving.
-    resolving: Mutex<HashSet<TransactionId>>,
+    /// The attempts that this node is resolving.
+    resolving: Mutex<HashSet<(TransactionId, Option<Attempt>)>>,
     pub(super) heartbeats: Heartbeats,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -122,10 +123,7 @@ impl Server {
                 let polls = seen.get(&key).map_or(1, |polls| polls + 1);
                 now.insert(key, polls);
                 // Staged transactions and snapshots may have a long grace, so their interval does not double.
-                let is_due = polls.is_multiple_of(POLLS_BEFORE_RECOVERY)
-                    && (unfinished.is_staged
-                        || unfinished.is_snapshot
-                        || (polls / POLLS_BEFORE_RECOVERY).is_power_of_two());
+                let is_due = is_recovery_due(polls, !unfinished.is_staged && !unfinished.is_snapshot);
                 let held = RECOVERY_POLL_INTERVAL.saturating_mul(polls);
                 if is_due && held >= self.grace(&unfinished, held) {
                     self.spawn_recovery(&unfinished);
@@ -164,18 +162,23 @@ impl Server {
     pub(super) fn spawn_recovery(&self, unfinished: &UnresolvedTransaction) {
         self.metrics.transactions_ended.inc();
         let unknown = if unfinished.is_snapshot { Resolution::Abort } else { Resolution::Query };
-        self.spawn_resolution(unfinished.into(), unfinished.committed.map_or(unknown, Resolution::Commit));
+        let transaction = TransactionRef::of_part(unfinished, self.names_attempts());
+        self.spawn_resolution(transaction, unfinished.committed.map_or(unknown, Resolution::Commit));
     }
 
     /// Resolves a transaction in a background task, unless this node is already resolving it.
     pub(super) fn spawn_resolution(&self, transaction: TransactionRef, resolution: Resolution) {
-        let Some(id) = transaction.id().filter(|id| self.coordinator.resolving.lock().insert(*id)) else { return };
+        let Some(id) = transaction.id() else { return };
+        let attempt = (id, transaction.attempt);
+        if !self.coordinator.resolving.lock().insert(attempt) {
+            return;
+        }
         let server = self.clone();
         self.coordinator.spawn(async move {
             if let Ok(Err(error)) = contain_future(Scope::Job, server.resolve(&transaction, resolution)).await {
                 log::debug!(transaction = %id, %error, "cannot resolve a transaction yet");
             }
-            server.coordinator.resolving.lock().remove(&id);
+            server.coordinator.resolving.lock().remove(&attempt);
         });
     }
 
@@ -185,24 +188,19 @@ impl Server {
         transaction: &TransactionRef,
         resolution: Resolution,
     ) -> Result<(), ServiceError> {
-        let (commit, is_certain) = match resolution {
-            Resolution::Commit(commit) => (Some(commit), false),
-            Resolution::Abort => (None, true),
+        let recovery = match resolution {
+            Resolution::Commit(commit) => Recovery::Propose { commit: Some(commit), repeated: Vec::new() },
+            Resolution::Abort => Recovery::Abort,
             Resolution::Query => {
                 let ask = |step| self.participate(step, self.step_deadline());
-                match combine_votes(join_all(transaction.steps(TransactionStep::Inquire).map(ask)).await) {
-                    Verdict::Committed { commit, .. } => (Some(commit), false),
-                    Verdict::Refused { .. } | Verdict::AddRefused(_) | Verdict::Aborted => (None, true),
-                    // It may have committed long ago. The primary remembers a commit until every participant has
-                    // applied it.
-                    Verdict::Forgotten => (None, false),
-                    Verdict::Undecided { error, .. } => return Err(error),
-                }
+                Recovery::of(join_all(transaction.steps(TransactionStep::Inquire).map(ask)).await)?
             }
         };
-        if is_certain {
-            self.finish_parts(transaction, 0, None).await?;
-            return Ok(());
+        let Recovery::Propose { commit, repeated } = recovery else {
+            return self.finish_parts(transaction, 0, None).await.map(drop);
+        };
+        for abort in repeated.into_iter().filter_map(|part| transaction.steps(TransactionStep::Finish).nth(part)) {
+            self.send_with_retries(abort).await?;
         }
         let Some(primary) = transaction.participants.first() else { return Ok(()) };
         let mut decision = with_decision(transaction.step(*primary, TransactionStep::Finish), commit);
@@ -293,6 +291,12 @@ impl Server {
     }
 }
 
+/// Returns whether a transaction that has been unresolved for this many polls is to be resolved now.
+fn is_recovery_due(polls: u32, backs_off: bool) -> bool {
+    let interval = if backs_off { polls.next_power_of_two() } else { 0 };
+    polls.is_multiple_of(interval.clamp(POLLS_BEFORE_RECOVERY, POLLS_BETWEEN_RECOVERIES_MAX))
+}
+
 /// Makes a finish step commit, or abort if `commit` is `None`.
 fn with_decision(step: ParticipateRequest, commit: Option<Commit>) -> ParticipateRequest {
     ParticipateRequest {
@@ -314,6 +318,13 @@ fn grace_for_age(age: Duration, own_write: Duration, slowest_write: Duration) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn recovery_is_tried_every_few_seconds_however_long_it_has_failed() {
+        let due = |polls: std::ops::Range<u32>| polls.filter(|polls| is_recovery_due(*polls, true)).collect::<Vec<_>>();
+        assert_eq!(due(1..50), [4, 8, 16, 32, 48]);
+        assert_eq!(due(40_000..40_020), [40_000, 40_016]);
+    }
 
     #[test]
     fn writers_wait_longer_for_each_attempt_of_a_snapshot_up_to_a_limit() {

@@ -23,7 +23,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::{BatchWriteRequest, ParticipateRequest, ParticipateResponse, TransactionState, TransactionStep};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::failpoint;
-use kv_raft::transaction::{Commit, STAGED_MARKER, encode_participants};
+use kv_raft::transaction::{Attempt, Commit, STAGED_MARKER, encode_participants};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::coordinator::{abort_error, after_all_votes, after_one_vote};
@@ -105,7 +105,10 @@ impl Server {
         let parts = parts::divide(batch, |key| space.encode(key), |key| Some(view.shard_of_key(key)?.id()))?;
         let shards: Vec<_> = parts.iter().map(|(shard, _)| *shard).collect();
         let participants = encode_participants(&[&shards[..], &[STAGED_MARKER]].concat());
-        let transaction = TransactionRef::staged(ClientId(rand::random()), shards);
+        // The client id already tells the attempts apart, so the name adds only the expiry.
+        let now = self.shared.clock.stamp().ok_or_else(no_time)?;
+        let attempt = self.names_attempts().then(|| Attempt::starting(now, 0));
+        let transaction = TransactionRef::staged(ClientId(rand::random()), attempt, shards);
         let mut prepares = Vec::with_capacity(parts.len());
         for (mut step, (_, part)) in transaction.steps(TransactionStep::Prepare).zip(parts) {
             let mut part = Request::BatchWrite(part);
@@ -193,6 +196,8 @@ impl Server {
                 let inquiry = ParticipateRequest {
                     header: part.header.clone(),
                     step: TransactionStep::Inquire.into(),
+                    attempt_division: part.attempt_division,
+                    attempt_expires: part.attempt_expires,
                     ..Default::default()
                 };
                 self.send_with_retries(inquiry).await.map_err(|_| undecided())?
