@@ -2,7 +2,8 @@
 //! endpoint.
 //!
 //! Invariants:
-//! - a mutating call is retried only if it certainly had no effect, or if it carries a session;
+//! - a mutating call is retried only if it certainly had no effect, or if it carries a session and its
+//!   resend window is not over;
 //! - a dry run is sent only to a cluster that supports dry runs, because older nodes would make the change.
 //!
 //! Not here: the meaning of each call (the `.proto` files of kv-proto).
@@ -37,6 +38,7 @@ use crate::core::Core;
 use crate::error::{Error, Result};
 use crate::execute::Deadline;
 use crate::keyspace::Keyspace;
+use crate::resend::{REDIS_RESEND_TIMEOUT, ResendWindow};
 use crate::retry::{Attempt, Decision, decide};
 use crate::root_cause::FailureHistory;
 
@@ -392,13 +394,14 @@ impl<M> Admin<M> {
         Admin { core, timeout, only, is_dry_run, is_copy, messages: PhantomData }
     }
 
-    /// Sends a write that carries a session, and retries until a node responds.
-    pub(crate) async fn call_in_session<Q, A, F>(&self, request: Q, send: F) -> Result<A>
+    /// Sends Redis commands that carry a session, and retries until a node responds. `send` must take a new sequence
+    /// number after an error that [`needs_new_sequence`].
+    pub(crate) async fn call_in_session<Q, A, F>(&self, is_read: bool, request: Q, send: F) -> Result<A>
     where
         Q: Clone,
         F: AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
     {
-        self.call(Effect::InSession, request, send).await
+        self.call(if is_read { Effect::Reads } else { Effect::InSession }, request, send).await
     }
 
     async fn call<Q, A, F>(&self, effect: Effect, request: Q, send: F) -> Result<A>
@@ -424,11 +427,14 @@ impl<M> Admin<M> {
         // The rotating token of the attempt that made the outcome unknown; until then, that of the last attempt.
         let mut token: Option<Arc<Token>> = None;
         let mut repeatable = effect != Effect::Changes;
+        // Set once an attempt under the current sequence number may have been applied.
+        let mut resend: Option<ResendWindow> = None;
         loop {
             let address = rotation.next(self.addresses()).ok_or_else(|| Error::usage("no endpoints"))?;
             number += 1;
+            let started = resend.unwrap_or_else(|| ResendWindow::start(REDIS_RESEND_TIMEOUT));
             let error = match self
-                .ask(effect, &address, deadline, async |channel, until| {
+                .ask(effect, &address, deadline.within(resend), async |channel, until| {
                     let mut authorizer = self.core.pool.authorizer(until);
                     loop {
                         let mut request = authorizer.request(&channel, request.clone()).await?;
@@ -439,6 +445,11 @@ impl<M> Admin<M> {
                         {
                             repeatable = false;
                             return Err(Status::from(user_changed(ShardId(0))));
+                        }
+                        // The process may have been suspended while it waited for the connection or the token.
+                        if resend.is_some_and(ResendWindow::is_over) {
+                            let stage = "transport".to_owned();
+                            return Err(Status::from(ServiceError::DeadlineExceeded { stage, outcome }));
                         }
                         request.set_timeout(until.saturating_duration_since(Instant::now()));
                         if self.is_dry_run {
@@ -467,7 +478,12 @@ impl<M> Admin<M> {
             let foreign = matches!(error.service(), Some(ServiceError::Foreign { code: Code::Unimplemented, .. }));
             if effect != Effect::Reads && error.outcome() == Outcome::Unknown && !foreign {
                 outcome = Outcome::Unknown;
+                resend = (effect == Effect::InSession).then_some(started);
             }
+            if error.service().is_some_and(needs_new_sequence) {
+                resend = None;
+            }
+            let deadline = deadline.within(resend);
             let remaining = deadline.at.saturating_duration_since(Instant::now());
             let attempt = Attempt { number, repeatable, remaining, budget: true };
             // Fail early once every endpoint has refused, a single one twice. A slow node is waited for unless it was
@@ -485,7 +501,7 @@ impl<M> Admin<M> {
                     let pause = least + window.mul_f64(rand::random());
                     sleep_until((Instant::now() + pause).min(deadline.at)).await;
                     // An attempt without time would replace the cause with a timeout.
-                    if deadline.remaining().is_zero() {
+                    if deadline.within(resend).remaining().is_zero() {
                         return Err(Error::from_call(history.root_cause(error), outcome, number));
                     }
                 }
@@ -511,6 +527,12 @@ impl<M> Admin<M> {
         let sent = send(channel, until);
         flatten(timeout_at(until, sent), address).await
     }
+}
+
+/// Whether this is a temporary error of Redis. A shard records it as the final reply to the sequence, so that an
+/// earlier attempt cannot be applied later.
+pub(crate) fn needs_new_sequence(error: &ServiceError) -> bool {
+    matches!(error, ServiceError::NotReady { why, .. } if kv_resp::is_temporary_error(why))
 }
 
 /// Round robin over the endpoints, whose order may change between attempts.

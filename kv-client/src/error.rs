@@ -40,10 +40,11 @@ pub enum Error {
         /// The number of attempts.
         attempts: u32,
     },
-    /// The request timed out.
+    /// The request timed out, or a write that may have been applied was sent again for a minute without success. A
+    /// later attempt could be applied twice, because shards may forget a session after two minutes.
     #[error("timed out after {} (attempts: {attempts}){}", limit(*timeout), because(last.as_deref()))]
     DeadlineExceeded {
-        /// The request's timeout.
+        /// The request's timeout, or that minute.
         timeout: Duration,
         /// The number of attempts.
         attempts: u32,

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - all attempts of a write carry the same client id and sequence number, unless its transaction was aborted;
 //! - a request ends by its deadline;
+//! - once an attempt of a write has an unknown outcome, its sequence number is sent only within a [`ResendWindow`];
 //! - once an attempt has an unknown outcome, a request that fails reports an unknown outcome, unless a later attempt
 //!   shows that its transaction was aborted.
 //!
@@ -29,6 +30,7 @@ use crate::core::{Core, header};
 use crate::error::Error;
 use crate::maintenance::{is_maintenance, report_disk_wait};
 use crate::membership::reject_foreign_node;
+use crate::resend::{RESEND_TIMEOUT, ResendWindow};
 use crate::retry::{Attempt, Decision, RetryStep, decide};
 use crate::root_cause::FailureHistory;
 use crate::routes::{Routes, ShardRoute};
@@ -74,6 +76,14 @@ pub(crate) struct Operation<'a> {
     pub(crate) message: &'a (dyn Fn(pb::RequestHeader) -> pipeline_call::Request + Send + Sync),
 }
 
+impl Operation<'_> {
+    /// Returns whether the request is a batch that only has conditions, which is as safe to repeat as a read.
+    fn only_checks(&self) -> bool {
+        let request = (self.message)(pb::RequestHeader::default());
+        matches!(request, pipeline_call::Request::BatchWrite(batch) if batch.operations.is_empty())
+    }
+}
+
 /// A request's deadline, with the timeout from which it was computed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline {
@@ -88,6 +98,12 @@ impl Deadline {
 
     pub(crate) fn remaining(self) -> Duration {
         self.at.saturating_duration_since(Instant::now())
+    }
+
+    /// Returns this deadline, or the end of the window if that is sooner.
+    pub(crate) fn within(self, window: Option<ResendWindow>) -> Self {
+        let end = window.map(|window| Self { at: window.end(), timeout: window.timeout });
+        end.filter(|end| end.at < self.at).unwrap_or(self)
     }
 }
 
@@ -113,6 +129,8 @@ struct RetryState {
     /// The start of the round robin over replicas; random, to spread the load of many clients.
     turn: usize,
     write: Option<Write>,
+    /// The window of the attempt that made the outcome unknown; until then, that of the last attempt.
+    resend: Option<ResendWindow>,
     /// The start timestamp of an aborted transaction, with which its retry keeps its priority.
     began: u64,
     history: FailureHistory,
@@ -166,6 +184,7 @@ impl Scope {
             avoid: None,
             turn,
             write: None,
+            resend: None,
             began: 0,
             history: FailureHistory::default(),
         };
@@ -200,6 +219,9 @@ impl Scope {
             if operation.kind == Kind::Write && asked.is_some() && error.outcome() == Outcome::Unknown {
                 state.outcome = Outcome::Unknown;
             }
+            if state.outcome == Outcome::Unknown && operation.only_checks() {
+                state.resend = None;
+            }
             state.attempt_timeout = next_timeout(state.attempt_timeout, started.elapsed());
             state.note(operation.target, &error, asked.as_ref(), &self.core);
             if let CallFailure::Service(received) = &error
@@ -208,9 +230,10 @@ impl Scope {
                 // The transaction was aborted for good under this sequence number, so it restarts under a new one.
                 (state.write, state.outcome, state.began) = (None, Outcome::NotApplied, began);
             }
-            let remaining = operation.deadline.remaining();
+            let deadline = state.limit(operation.deadline);
+            let remaining = deadline.remaining();
             if remaining.is_zero() {
-                return Err(state.out_of_time(operation.deadline, error));
+                return Err(state.out_of_time(deadline, error));
             }
             let budget = state.number == 1 || self.core.budget.spend();
             let attempt = Attempt { number: state.number, repeatable: true, remaining, budget };
@@ -231,19 +254,20 @@ impl Scope {
                     state.turn = state.turn.wrapping_add(1);
                     let pause = least + window.mul_f64(rand::random());
                     if !pause.is_zero() {
-                        sleep_until((Instant::now() + pause).min(operation.deadline.at)).await;
+                        sleep_until((Instant::now() + pause).min(deadline.at)).await;
                     }
                     if step == RetryStep::Refresh {
                         // If the refresh fails, keep using the cached routes, unless the keyspace was deleted.
-                        if let Err(failure) = self.routes.refresh(self.attempt_deadline(operation.deadline)).await
+                        if let Err(failure) = self.routes.refresh(self.attempt_deadline(deadline)).await
                             && matches!(error.service(), Some(ServiceError::ShardNotFound { .. }))
                             && matches!(failure.service(), Some(ServiceError::KeyspaceNotFound { .. }))
                         {
                             return Err(Error::from_call(failure, state.outcome, state.number));
                         }
                     }
-                    if operation.deadline.remaining().is_zero() {
-                        return Err(state.out_of_time(operation.deadline, error));
+                    let deadline = state.limit(operation.deadline);
+                    if deadline.remaining().is_zero() {
+                        return Err(state.out_of_time(deadline, error));
                     }
                 }
             }
@@ -279,7 +303,7 @@ impl Scope {
         state: &mut RetryState,
         started: Instant,
     ) -> Result<RoutedResponse, AttemptError> {
-        let deadline = operation.deadline.at.min(started + state.attempt_timeout);
+        let deadline = state.limit(operation.deadline).at.min(started + state.attempt_timeout);
         let route = self.find(operation.target.after(state.outcome), deadline).await?;
         let before = PreviousAttempts { avoid: state.avoid.as_ref(), turn: state.turn };
         let choice = self.choose(&route, operation.kind, before).ok_or_else(|| AttemptError::no_replica(&route))?;
@@ -324,7 +348,12 @@ impl Scope {
         {
             return Err(AttemptError::UserChanged(route.shard()));
         }
-        let until = CallDeadline { at: deadline, extension: state.attempt_timeout, limit: operation.deadline.at };
+        // The machine may have been suspended while it connected. The link sends no call after its limit.
+        let limit = state.limit(operation.deadline).at;
+        let until = CallDeadline { at: deadline.min(limit), extension: state.attempt_timeout, limit };
+        if operation.kind == Kind::Write && (state.outcome != Outcome::Unknown || state.resend.is_none()) {
+            state.resend = Some(ResendWindow::start(RESEND_TIMEOUT));
+        }
         let check = choice.node.and_then(|asked| self.routes.leader_check(&route, asked, state.number));
         match link.call(cluster, message, until, check.as_ref().map(|check| check as LeaderCheck<'_>)).await {
             Ok(response) => {
@@ -447,6 +476,11 @@ impl From<CallFailure> for AttemptError {
 }
 
 impl RetryState {
+    /// Returns the request's deadline, or the end of the resend window if the write may have been applied.
+    fn limit(&self, deadline: Deadline) -> Deadline {
+        deadline.within(self.resend.filter(|_| self.outcome == Outcome::Unknown))
+    }
+
     fn note(&mut self, target: Target<'_>, error: &CallFailure, asked: Option<&AttemptTarget>, core: &Core) {
         match asked {
             Some(AttemptTarget { shard, address, .. }) => {

@@ -58,6 +58,7 @@ mod core;
 mod budget;
 mod routes;
 mod session;
+mod resend;
 mod trace;
 mod maintenance;
 mod error;

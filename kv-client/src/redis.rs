@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
-use crate::admin::Admin;
+use crate::admin::{Admin, needs_new_sequence};
 use crate::core::{Core, header};
 use crate::data::Data;
 use crate::error::Error;
@@ -68,7 +68,8 @@ impl Redis {
         Self { timeout: core.timeouts.request, core, database }
     }
 
-    /// Overrides the client's timeout for each request, including retries.
+    /// Overrides the client's timeout for each request, including retries. Commands that may have been applied are sent
+    /// again for at most three minutes.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
@@ -118,7 +119,7 @@ impl Redis {
             request.get_mut().header = Some(RequestHeader { session, trace, ..header });
             let client = RedisServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
             let response = client.max_encoding_message_size(REQUEST_BYTES_MAX).execute(request).await;
-            if response.as_ref().is_err_and(needs_new_sequence) {
+            if response.as_ref().is_err_and(|status: &Status| needs_new_sequence(&WireError::from_status(status))) {
                 *write.lock() = core.sequencer.begin();
             }
             response
@@ -131,9 +132,7 @@ impl Redis {
                 "ERR the request has {bytes} bytes; the limit is {REQUEST_BYTES_MAX}"
             )));
         }
-        let response = admin.call_in_session(request, send).await;
-        let replies =
-            response.map_err(|error| to_redis_error(if is_read { error.of_no_write() } else { error }))?.replies;
+        let replies = admin.call_in_session(is_read, request, send).await.map_err(to_redis_error)?.replies;
         if replies.len() != asked {
             let message = format!("{} replies to {asked} commands", replies.len());
             let error = ServiceError::Foreign { code: tonic::Code::Internal, message };
@@ -141,12 +140,6 @@ impl Redis {
         }
         Ok(replies.into_iter().map(Reply::from).collect())
     }
-}
-
-/// Whether this is a temporary error of Redis. A shard records it as the final reply to the sequence, so that an
-/// earlier attempt cannot be applied later.
-fn needs_new_sequence(status: &Status) -> bool {
-    matches!(WireError::from_status(status), WireError::NotReady { why, .. } if kv_resp::is_temporary_error(&why))
 }
 
 /// Returns the refusal of a full disk that a `READONLY` error quotes. Redis has only this code for a standby too.

@@ -8,5 +8,6 @@ mod fresh_channels;
 mod pool_state;
 mod released;
 mod requests;
+mod resends;
 mod timeouts;
 mod transactions;
