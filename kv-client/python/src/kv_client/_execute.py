@@ -1,7 +1,8 @@
 """Executes one request with retries: finds the shard, chooses a node, sends, and applies the retry policy.
 
 Invariants: all attempts of a write carry the same client id and sequence, unless it was aborted with YIELDED; a request
-ends by its deadline; if the outcome of any attempt is unknown, so is the request's.
+ends by its deadline; if the outcome of any attempt is unknown, so is the request's, and its sequence is sent only
+within the resend window.
 
 Not here: the retry policy (retry), grouping keys by shard (requests).
 """
@@ -19,6 +20,7 @@ from ._core import Deadline, timeout_ms
 from ._failure import Failure, Silence, Troubles, not_ready
 from ._generated import messages as pb
 from ._observation import LOGGER, Observation
+from ._resend import NOT_RESENT, ResendWindow
 from ._retry import Step, decide
 from ._routes import Route, Routes
 from ._scope import Scope
@@ -54,6 +56,8 @@ class Request:
     _link: Link | None = None
     """That of the attempt that made the outcome unknown; until then, that of the last attempt."""
     _write: Write | None = None
+    _resend: ResendWindow | None = None
+    """Kept between attempts only if the write may have been applied."""
     _troubles: Troubles | None = None
     _outcome = Outcome.NOT_APPLIED
     _avoid = ""
@@ -81,7 +85,7 @@ class Request:
             while True:
                 attempts += 1
                 began = monotonic()
-                answer = await self._attempt(header, kind, min(began + timeout, self._deadline.at), timeout, attempts)
+                answer = await self._attempt(header, kind, min(began + timeout, self._limit().at), timeout, attempts)
                 if not isinstance(answer, Failure):
                     self._succeeded(answer, name, kind)
                     break
@@ -101,6 +105,10 @@ class Request:
         if observation:
             observation.end(attempts, self._address(), None)
         return answer
+
+    def _limit(self) -> Deadline:
+        """The request's deadline, or the end of the resend window if that is sooner."""
+        return min(self._deadline, self._resend.end()) if self._resend else self._deadline
 
     def _address(self) -> str:
         """The node of the last attempt; empty if routing failed."""
@@ -140,8 +148,13 @@ class Request:
             header.shard_id = route.shard
             header.epoch = route.epoch
             header.wrong_node = pb.WRONG_NODE_REDIRECT if choice.replica else pb.WRONG_NODE_FORWARD
+        # The machine may have been suspended while it connected. The pipeline sends no call after its limit.
+        limit = self._limit().at
+        until = min(until, limit)
+        if kind is Kind.WRITE:
+            self._resend = self._resend or ResendWindow()
         header.timeout_ms = timeout_ms(until)
-        deadline = until, timeout, self._deadline.at, scope.routes.leader_check(route, choice.replica, attempt)
+        deadline = until, timeout, limit, scope.routes.leader_check(route, choice.replica, attempt)
         answer = await link.call(scope.wait, self._message, header, core.cluster, deadline)
         return choice.node.without_strangers(answer) if isinstance(answer, Failure) else answer
 
@@ -201,10 +214,14 @@ class Request:
             self._write, self._outcome = None, Outcome.NOT_APPLIED
             began = failure.metadata.get("began", "")
             header.began = int(began) if began.isdecimal() else 0
+        # A batch that only has conditions is as safe to repeat as a read.
+        only_checks = self.call.HasField("batch_write") and not self.call.batch_write.operations
+        if self._outcome is not Outcome.UNKNOWN or only_checks:
+            self._resend = None
 
     async def _prepare_retry(self, failure: Failure, attempts: int) -> None:
         """Raises if there is to be none."""
-        scope, deadline = self._scope, self._deadline
+        scope, deadline = self._scope, self._limit()
         budget = attempts == 1 or scope.core.budget.spend()
         step, least, window = decide(failure, attempts, deadline.remaining(), budget)
         if step is Step.FAIL:
@@ -221,8 +238,10 @@ class Request:
                 is_shard_gone = failure.reason == "SHARD_NOT_FOUND"
                 if is_shard_gone and isinstance(routes, Failure) and routes.reason == "KEYSPACE_NOT_FOUND":
                     raise routes.error(self._outcome)
+        deadline = self._limit()
         if step is Step.TOO_LATE or not deadline.remaining():
-            raise deadline.exceeded(f"in {counted(attempts)}: {self._troubles}", self._outcome)
+            why = "" if deadline is self._deadline else f"; {NOT_RESENT}"
+            raise deadline.exceeded(f"in {counted(attempts)}: {self._troubles}{why}", self._outcome)
 
     def _learn(self, failure: Failure) -> None:
         if failure.hint is not None:
