@@ -1,8 +1,9 @@
 // Executes one request with retries: finds the shard, chooses a node, sends, and applies the retry policy.
 //
 // Invariants: all attempts of a write carry the same client id and sequence, unless it was aborted with YIELDED; a
-// request ends by its deadline; if the outcome of any attempt is unknown, so is the request's. A request also ends when
-// its signal aborts or the client closes, and always releases its sequence.
+// request ends by its deadline; if the outcome of any attempt is unknown, so is the request's, and its sequence is
+// sent only within the resend window. A request also ends when its signal aborts or the client closes, and always
+// releases its sequence.
 //
 // Not here: the retry policy (retry), grouping keys by shard (requests).
 
@@ -24,6 +25,7 @@ import { ErrorResponse, Failure, hasReason } from "./failure.js";
 import * as pb from "./generated/kv/v1/kv.js";
 import { Observation } from "./hooks.js";
 import type { Binary } from "./keys.js";
+import { RESEND_TIMEOUT_MS, ResendWindow } from "./resend.js";
 import { decide, pauseMs } from "./retry.js";
 import type { Route, Routes } from "./routes.js";
 import type { Scope } from "./scope.js";
@@ -125,6 +127,7 @@ export function toError(failure: Failure, progress: Progress): KvError {
 }
 
 const USER_CHANGED = "the write may have been applied, and is not repeated because the new token may name another user";
+const NOT_RESENT = "the write is not sent again because its shard may forget the session";
 
 /** What is remembered between the attempts of a request. */
 class Course implements Progress {
@@ -143,6 +146,8 @@ class Course implements Progress {
     #asked: Choice | undefined;
     /** That of the attempt that made the outcome unknown; until then, that of the last attempt. */
     #link: Link | undefined;
+    /** Kept between attempts only if the write may have been applied. */
+    #resend: ResendWindow | undefined;
     #troubles: Troubles | undefined;
     #attemptTimeoutMs: number;
     #attemptStartedAt = 0;
@@ -159,6 +164,12 @@ class Course implements Progress {
         return this.#asked?.node.address;
     }
 
+    /** The request's deadline, or the end of the resend window if that is sooner. */
+    get #limit(): number {
+        const { at } = this.#operation.deadline;
+        return this.#resend ? Math.min(at, this.#resend.end) : at;
+    }
+
     async attempt(): Promise<{ response: Response["value"]; route: Route; attempts: number } | Failure> {
         const { core } = this.#scope;
         const { kind, deadline, bytes, message, isRoutedByNode } = this.#operation;
@@ -168,7 +179,7 @@ class Course implements Progress {
         this.#asked = undefined;
         this.#attemptStartedAt = performance.now();
         const extensionMs = this.#attemptTimeoutMs;
-        let until = Math.min(this.#attemptStartedAt + extensionMs, deadline.at);
+        let until = Math.min(this.#attemptStartedAt + extensionMs, this.#limit);
         const route = this.#locate() ?? (await this.#fetchRoute(until));
         if (route instanceof Failure) {
             return route;
@@ -193,14 +204,19 @@ class Course implements Progress {
         } else if (this.#link?.hasSameUser(link) === false) {
             throw new ErrorResponse("OUTCOME_UNKNOWN", USER_CHANGED).toError(this);
         }
-        until = Math.min(until + sizeAllowanceMs(bytes), deadline.at);
+        // The machine may have been suspended while it connected. The pipeline sends no call after its limit.
+        const limit = this.#limit;
+        until = Math.min(until + sizeAllowanceMs(bytes), limit);
+        if (kind === "write") {
+            this.#resend ??= new ResendWindow();
+        }
         const header = this.#header(route, choice, link, until);
         const response = await link.pipeline.call({
             request: message(header),
             bytes,
             until,
             extensionMs,
-            limit: deadline.at,
+            limit,
             hasSuccessor: this.#scope.routes.leaderCheck(route, choice.nodeId, this.attempts),
             signal,
         });
@@ -225,7 +241,9 @@ class Course implements Progress {
         this.#note(failure);
         this.#checkTime();
         const hasBudget = this.attempts === 1 || core.budget.spend();
-        const decision = decide(failure, { number: this.attempts, remainingMs: deadline.remainingMs, hasBudget });
+        const limit = this.#limit;
+        const remainingMs = Math.max(0, limit - performance.now());
+        const decision = decide(failure, { number: this.attempts, remainingMs, hasBudget });
         if (decision === "fail") {
             throw toError(failure, this);
         }
@@ -235,10 +253,11 @@ class Course implements Progress {
         this.#learn(failure);
         this.avoid = decision.step === "elsewhere" || decision.step === "refresh" ? this.address : undefined;
         this.turn++;
-        await sleepUntil(deadline.within(pauseMs(decision)), [deadline.signal, core.pool.closed]);
+        await sleepUntil(Math.min(deadline.within(pauseMs(decision)), limit), [deadline.signal, core.pool.closed]);
         if (decision.step === "refresh") {
             // If the refresh fails, keep using the cached routes, unless the keyspace was deleted.
-            const found = await routes.refresh(deadline.within(core.settings.attemptTimeoutMs), deadline.signal);
+            const until = Math.min(deadline.within(core.settings.attemptTimeoutMs), limit);
+            const found = await routes.refresh(until, deadline.signal);
             if (
                 hasReason(failure, "SHARD_NOT_FOUND") &&
                 found instanceof ErrorResponse &&
@@ -323,6 +342,9 @@ class Course implements Progress {
             this.outcome = "NOT_APPLIED";
             this.#began = failure.began;
         }
+        if (this.outcome !== "UNKNOWN") {
+            this.#resend = undefined;
+        }
     }
 
     /** Corrects the routes by what the failure says. */
@@ -343,12 +365,16 @@ class Course implements Progress {
     #checkTime(): void {
         const { deadline } = this.#operation;
         this.#scope.core.checkWanted(deadline.signal, this);
-        if (deadline.remainingMs === 0) {
+        if (this.#limit <= performance.now()) {
             throw this.#late();
         }
     }
 
     #late(): DeadlineError {
-        return new DeadlineError(this.#operation.deadline.timeoutMs, this.#troubles?.describe() ?? "", this);
+        const { at, timeoutMs } = this.#operation.deadline;
+        const why = this.#troubles?.describe() ?? "";
+        return this.#limit < at
+            ? new DeadlineError(RESEND_TIMEOUT_MS, `${why}; ${NOT_RESENT}`, this)
+            : new DeadlineError(timeoutMs, why, this);
     }
 }

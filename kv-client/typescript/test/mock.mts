@@ -22,8 +22,8 @@ interface Codec<T> {
 
 export const NO_BYTES = Buffer.alloc(0);
 
-export function failure(reason: string): pb.Failure {
-    const info = ErrorInfo.encode({ reason, domain: "kv.v1", metadata: { outcome: "NOT_APPLIED" } }).finish();
+export function failure(reason: string, outcome = "NOT_APPLIED"): pb.Failure {
+    const info = ErrorInfo.encode({ reason, domain: "kv.v1", metadata: { outcome } }).finish();
     const details = [{ typeUrl: "type.googleapis.com/google.rpc.ErrorInfo", value: Buffer.from(info) }];
     return { code: grpc.status.FAILED_PRECONDITION, message: reason, details };
 }
