@@ -3,6 +3,7 @@ package kv.client;
 import static java.util.Objects.requireNonNull;
 
 import java.time.Duration;
+import java.time.InstantSource;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
@@ -23,6 +24,7 @@ public final class ClientBuilder {
     private @Nullable Tls tls;
     private @Nullable Credentials credentials;
     private @Nullable Executor executor;
+    private InstantSource wallClock = InstantSource.system();
 
     ClientBuilder(String... endpoints) {
         this.endpoints = Addresses.endpoints(Arrays.stream(endpoints)
@@ -90,6 +92,12 @@ public final class ClientBuilder {
         return this;
     }
 
+    /** Replaces the wall clock of the {@link ResendWindow}, for tests. */
+    ClientBuilder wallClock(InstantSource clock) {
+        this.wallClock = clock;
+        return this;
+    }
+
     /** Returns a client that connects on first use. */
     public KvClient build() {
         Core core = new Core(new Settings(
@@ -101,7 +109,8 @@ public final class ClientBuilder {
                 tls,
                 credentials,
                 executor,
-                new Listeners(List.copyOf(listeners))));
+                new Listeners(List.copyOf(listeners)),
+                wallClock));
         return new KvClient(new Requests(core.scope(keyspace), timeout));
     }
 

@@ -38,7 +38,11 @@ record Deadline(long at, Duration timeout) {
 
     /** This, or so long from now if that is sooner. */
     Deadline within(Duration most) {
-        Deadline other = after(most);
+        return orEarlier(after(most));
+    }
+
+    /** This, or {@code other} if that is sooner. */
+    Deadline orEarlier(Deadline other) {
         return other.at - at < 0 ? other : this;
     }
 

@@ -13,11 +13,14 @@ import org.jspecify.annotations.Nullable;
  * the client's event loop.
  *
  * <p>Invariants: all attempts of a write carry the same client id and sequence, unless it was aborted with YIELDED; a
- * request ends by its deadline; if the outcome of any attempt is unknown, so is the request's.
+ * request ends by its deadline; if the outcome of any attempt is unknown, so is the request's, and its sequence is
+ * sent only within the {@link ResendWindow}.
  */
 final class Execute {
     /** A reply and the route it came by. */
     record Answer(Kv.PipelineReply reply, Routes.Route route) {}
+
+    private static final String NOT_RESENT = "; the write is not sent again because its shard may forget the session";
 
     private final RouteCache scope;
     private final Core core;
@@ -31,6 +34,9 @@ final class Execute {
     private Duration attemptTimeout;
     private Outcome outcome = Outcome.NOT_APPLIED;
     private Session.@Nullable Write write;
+
+    /** Kept between attempts only if the write may have been applied. */
+    private @Nullable ResendWindow resend;
 
     /** When it was tried first, as a node said that had it begin again. */
     private long began;
@@ -73,7 +79,12 @@ final class Execute {
     }
 
     private Deadline attemptDeadline() {
-        return operation.deadline().within(attemptTimeout);
+        return limit().within(attemptTimeout);
+    }
+
+    /** The request's deadline, or the end of the resend window if that is sooner. */
+    private Deadline limit() {
+        return resend == null ? operation.deadline() : operation.deadline().orEarlier(resend.end());
     }
 
     /** Fetches routes if there are none, or a hole where the shard should be. */
@@ -103,16 +114,21 @@ final class Execute {
         return choice.node()
                 .pipeline(job, choice.isOnly() ? deadline : deadline.within(Node.PATIENCE))
                 .thenCompose(pipeline -> {
-                    if (deadline.isOver()) {
+                    // The machine may have been suspended while it connected.
+                    Deadline limit = limit();
+                    if (deadline.isOver() || limit.isOver()) {
                         throw Silence.timedOut(false);
                     }
                     checkUser(pipeline);
+                    if (isWrite() && resend == null) {
+                        resend = new ResendWindow(core.settings.wallClock());
+                    }
                     Pipeline.Call sent = pipeline.call(
                             core.cluster,
                             (cluster, until) -> operation.message().apply(header(cluster, route, choice, until)),
                             write != null,
-                            deadline,
-                            operation.deadline());
+                            deadline.orEarlier(limit),
+                            limit);
                     sent.hasSuccessor = scope.leaderCheck(route, choice.id(), attempts);
                     call = sent;
                     return job.own(sent.reply);
@@ -216,7 +232,10 @@ final class Execute {
             outcome = Outcome.NOT_APPLIED;
             began = refusal.began();
         }
-        long remaining = operation.deadline().remaining();
+        if (outcome != Outcome.UNKNOWN || operation.onlyChecks()) {
+            resend = null;
+        }
+        long remaining = limit().remaining();
         if (remaining == 0) {
             failLate();
             return;
@@ -270,7 +289,7 @@ final class Execute {
         Futures.then(
                 ready,
                 any -> {
-                    if (operation.deadline().isOver()) {
+                    if (limit().isOver()) {
                         failLate();
                     } else {
                         attempt();
@@ -280,7 +299,9 @@ final class Execute {
     }
 
     private void failLate() {
-        fail(operation.deadline().exceeded(attempts, outcome, troubles.tell()));
+        Deadline limit = limit();
+        String why = limit.equals(operation.deadline()) ? "" : NOT_RESENT;
+        fail(limit.exceeded(attempts, outcome, troubles.tell() + why));
     }
 
     private void fail(Throwable error) {

@@ -42,6 +42,12 @@ record Operation(
         return Kv.PipelineCall.getDescriptor().findFieldByNumber(field).getName();
     }
 
+    /** Whether this is a batch that only has conditions, which is as safe to repeat as a read. */
+    boolean onlyChecks() {
+        Kv.PipelineCall.Builder call = message.apply(Kv.RequestHeader.newBuilder());
+        return call.hasBatchWrite() && call.getBatchWrite().getOperationsCount() == 0;
+    }
+
     /** The shard to ask; null in a hole of the routes. */
     Routes.@Nullable Route locate(Routes routes) {
         if (target == Target.POSITION) {

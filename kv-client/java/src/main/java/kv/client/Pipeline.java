@@ -25,9 +25,9 @@ import org.jspecify.annotations.Nullable;
  * Multiplexes requests over one Pipeline stream to a node, batching concurrent calls into one message. A lone call is
  * sent immediately. Confined to the client's event loop.
  *
- * <p>Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is
- * never sent; when the stream ends, all its calls fail and it accepts no more. A call to a leader times out early if
- * the stream is silent and the shard has another leader.
+ * <p>Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled or reaches its
+ * limit while queued is never sent; when the stream ends, all its calls fail and it accepts no more. A call to a leader
+ * times out early if the stream is silent and the shard has another leader.
  */
 final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     private static final int CALLS_MAX = 4096;
@@ -63,6 +63,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         final CompletableFuture<Kv.PipelineReply> reply = new CompletableFuture<>();
         private final Kv.PipelineCall request;
         private final boolean namesCluster;
+        private final Deadline limit;
         private Runnable dropTimer = () -> {};
         boolean sent;
 
@@ -72,9 +73,10 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         /** Set while the call, whose token was refused, waits for another token. */
         private @Nullable Silence late;
 
-        private Call(Kv.PipelineCall request, boolean namesCluster) {
+        private Call(Kv.PipelineCall request, boolean namesCluster, Deadline limit) {
             this.request = request;
             this.namesCluster = namesCluster;
+            this.limit = limit;
         }
 
         private Silence timedOut() {
@@ -185,7 +187,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         if (!allowance.isZero()) {
             message = request.apply(named, until).setId(id).build();
         }
-        Call call = new Call(message, !named.isEmpty());
+        Call call = new Call(message, !named.isEmpty(), limit);
         if (size(call) > Rpc.MESSAGE_BYTES_MAX) {
             // The node would end the stream, and with it everybody's calls.
             throw Refusal.foreseen(
@@ -304,6 +306,11 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
             int bytes = 0;
             for (Iterator<Call> calls = unsent.iterator(); calls.hasNext() && message.getCallsCount() < CALLS_MAX; ) {
                 Call call = calls.next();
+                if (call.limit.isOver()) {
+                    // After a stall of the process, this runs before the timer that fails the call.
+                    calls.remove();
+                    continue;
+                }
                 bytes += size(call);
                 if (bytes > GATHERED_BYTES_MAX && message.getCallsCount() > 0) {
                     break;
@@ -312,7 +319,9 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
                 call.sent = true;
                 message.addCalls(call.request);
             }
-            stream.sendMessage(message.build());
+            if (message.getCallsCount() > 0) {
+                stream.sendMessage(message.build());
+            }
         }
     }
 

@@ -1,6 +1,7 @@
 package kv.client;
 
 import java.time.Duration;
+import java.time.InstantSource;
 import java.util.List;
 import java.util.concurrent.Executor;
 import org.jspecify.annotations.Nullable;
@@ -15,4 +16,5 @@ record Settings(
         @Nullable Tls tls,
         @Nullable Credentials credentials,
         @Nullable Executor executor,
-        Listeners listeners) {}
+        Listeners listeners,
+        InstantSource wallClock) {}
