@@ -1,9 +1,9 @@
 // Multiplexes requests over one Pipeline stream to a node, batching concurrent calls into one message.
 //
-// Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is
-// never sent; when the stream ends, all its calls fail and it accepts no more. Until its limit, a call does not time out
-// while bulk data moves on the connection, because it may be waiting behind that data. A call to a leader times out
-// early if the stream is silent and the shard has another leader.
+// Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled or reaches its
+// limit while queued is never sent; when the stream ends, all its calls fail and it accepts no more. Until its limit, a
+// call does not time out while bulk data moves on the connection, because it may be waiting behind that data. A call to
+// a leader times out early if the stream is silent and the shard has another leader.
 
 package connection
 
@@ -65,6 +65,8 @@ type call struct {
 	encoded []byte
 	// queued is nil once it is sent.
 	queued *list.Element
+	// limit is the time from which the call is not sent.
+	limit time.Time
 	// answer gets one reply; nil if the link has ended or the call times out early.
 	answer       chan *pb.PipelineReply
 	hasSuccessor func() bool
@@ -132,7 +134,7 @@ func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.Re
 }
 
 func (l *Link) await(ctx context.Context, id uint64, encoded []byte, isLimited bool, deadline Deadline) (*pb.PipelineReply, *fault.Fault) {
-	c := &call{encoded: encoded, answer: make(chan *pb.PipelineReply, 1), hasSuccessor: deadline.HasSuccessor}
+	c := &call{encoded: encoded, limit: deadline.Limit, answer: make(chan *pb.PipelineReply, 1), hasSuccessor: deadline.HasSuccessor}
 	if f := l.enter(id, c, isLimited); f != nil {
 		return nil, f
 	}
@@ -226,9 +228,15 @@ func (l *Link) send() {
 func (l *Link) gather() (gathered []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for n := 0; n < callsMax && l.queue.Len() > 0 && l.ended.Load() == nil; n++ {
+	now := time.Now()
+	for n := 0; n < callsMax && l.queue.Len() > 0 && l.ended.Load() == nil; {
 		c := l.queue.Front().Value.(*call)
-		if n == 0 {
+		if !now.Before(c.limit) {
+			// After a stall of the process, the sender may run before the caller's timer. The call counts as unsent.
+			l.queue.Remove(c.queued)
+			continue
+		}
+		if gathered == nil {
 			gathered = c.encoded
 		} else if len(gathered)+len(c.encoded) <= gatheredBytesMax {
 			gathered = append(gathered, c.encoded...)
@@ -237,6 +245,7 @@ func (l *Link) gather() (gathered []byte) {
 		}
 		l.queue.Remove(c.queued)
 		c.queued, c.encoded = nil, nil
+		n++
 	}
 	return gathered
 }

@@ -59,6 +59,33 @@ func TestACallThatIsGivenUpInTheQueueIsNeverSentAndLeavesNothing(t *testing.T) {
 	})
 }
 
+func TestACallWhoseTimeEndsInTheQueueIsNotSent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLink()
+		// The caller stands still, as in a process that was stopped and whose sender resumes first.
+		resume := make(stalledContext)
+		ended := put(resume, l, 1)
+		time.Sleep(time.Minute)
+		gathered := l.gather()
+		close(resume)
+		if f := <-ended; f.MayBeApplied || gathered != nil || l.pending() != 0 {
+			t.Fatalf("%+v, with %d bytes sent and %d pending", *f, len(gathered), l.pending())
+		}
+	})
+}
+
+// stalledContext blocks the goroutine that starts to wait for it, until the channel is closed.
+type stalledContext chan struct{}
+
+func (stalledContext) Deadline() (time.Time, bool) { return time.Time{}, false }
+func (stalledContext) Err() error                  { return nil }
+func (stalledContext) Value(any) any               { return nil }
+
+func (s stalledContext) Done() <-chan struct{} {
+	<-s
+	return nil
+}
+
 func TestOnlyWhatWasSentMayBeAppliedWhenTheLinkEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLink()

@@ -22,7 +22,8 @@ import (
 const (
 	// DefaultKeyspace is the one that every cluster has.
 	DefaultKeyspace = "default"
-	// timeoutMax is the most time of a request. Sessions outlive it by far, so that a late attempt still finds its own.
+	// timeoutMax is the most time of a request, and so the longest that a write is sent again. A shard may forget a
+	// session after two minutes. The other minute is for the last attempt, on which a node works for at most that long.
 	timeoutMax = time.Minute
 	// keyspacesMax are kept by name, so that asking for one again finds its routes.
 	keyspacesMax = 1024
@@ -39,6 +40,8 @@ type Options struct {
 	Cluster string
 	Logger  *slog.Logger
 	Hooks   []Hook
+	// WallClock replaces time.Now in tests that imitate a suspended machine.
+	WallClock func() time.Time
 }
 
 // Hook is called before a request's first attempt. It returns the trace context to send, if any, and a function to call
@@ -79,6 +82,9 @@ type Scope struct {
 
 // NewCore connects to nothing yet.
 func NewCore(options Options) *Core {
+	if options.WallClock == nil {
+		options.WallClock = time.Now
+	}
 	c := &Core{Pool: connection.NewPool(options.Options), options: options, scopes: map[string]*Scope{}}
 	if options.Cluster != "" {
 		c.cluster.Store(&options.Cluster)

@@ -58,6 +58,9 @@ type request struct {
 	write  *session.Write
 	// link is that of the attempt that made the outcome unknown; until then, that of the last attempt.
 	link *connection.Link
+	// sentAt is the wall-clock time at which that attempt was sent. The deadline alone does not limit how long a write
+	// is sent again, because the monotonic clock stops while the machine is suspended.
+	sentAt time.Time
 	// avoid did not serve the last attempt.
 	avoid string
 	// turn is where the turn through the replicas begins; random, so that clients spread.
@@ -183,6 +186,10 @@ func (r *request) send(ctx context.Context, route *routes.Route, asked choice, d
 		const why = "the write may have been applied, and is not repeated because the new token may name another user"
 		return nil, &fault.Fault{Reason: fault.OutcomeUnknown, Code: codes.Unavailable, Retry: fault.Never, Message: why}
 	}
+	limit, f := r.resendLimit()
+	if f != nil {
+		return nil, f
+	}
 	header := r.header
 	header.ClusterId, header.ShardId, header.Epoch = r.Cluster(), route.Shard, route.Epoch
 	header.WrongNode = pb.WrongNode_WRONG_NODE_REDIRECT
@@ -195,7 +202,7 @@ func (r *request) send(ctx context.Context, route *routes.Route, asked choice, d
 	if r.kind == Write {
 		header.Session, header.SeenTimestamp = r.write.Session(), r.seen.Load()
 	}
-	until := connection.Deadline{At: deadline, Extension: r.attemptTimeout, Limit: r.deadline}
+	until := connection.Deadline{At: earlier(deadline, limit), Extension: r.attemptTimeout, Limit: limit}
 	until.HasSuccessor = r.leaderCheck(route, asked.replica, r.attempts)
 	reply, f := link.Call(ctx, r.call, header, until)
 	if f != nil {
@@ -207,6 +214,24 @@ func (r *request) send(ctx context.Context, route *routes.Route, asked choice, d
 		route.Leader.Store(told.GetNodeId())
 	}
 	return reply, nil
+}
+
+// resendLimit returns the time until which an attempt that is ready may be sent, or a fault if that time has passed.
+func (r *request) resendLimit() (time.Time, *fault.Fault) {
+	if r.kind != Write {
+		return r.deadline, nil
+	}
+	// Round removes the monotonic reading.
+	now := r.options.WallClock().Round(0)
+	if !r.mayBeApplied || r.sentAt.IsZero() {
+		r.sentAt = now
+	}
+	left := timeoutMax - now.Sub(r.sentAt)
+	if left <= 0 {
+		const why = "the write may have been applied a minute ago, and is not sent again because its shard may forget the session"
+		return time.Time{}, &fault.Fault{Reason: fault.DeadlineExceeded, Code: codes.DeadlineExceeded, Retry: fault.Never, Message: why}
+	}
+	return within(r.deadline, left), nil
 }
 
 func (r *request) laneOf(route *routes.Route) *session.Lane {
