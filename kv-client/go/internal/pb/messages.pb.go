@@ -2734,6 +2734,7 @@ type Keyspace struct {
 	Etcd                  *EtcdKeyspace          `protobuf:"bytes,17,opt,name=etcd,proto3" json:"etcd,omitempty"`
 	IsRedisCopy           bool                   `protobuf:"varint,18,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
 	FastFailover          bool                   `protobuf:"varint,19,opt,name=fast_failover,json=fastFailover,proto3" json:"fast_failover,omitempty"`
+	FormerVoters          []*VoterSet            `protobuf:"bytes,20,rep,name=former_voters,json=formerVoters,proto3" json:"former_voters,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -2899,6 +2900,13 @@ func (x *Keyspace) GetFastFailover() bool {
 		return x.FastFailover
 	}
 	return false
+}
+
+func (x *Keyspace) GetFormerVoters() []*VoterSet {
+	if x != nil {
+		return x.FormerVoters
+	}
+	return nil
 }
 
 type KeyspaceListing struct {
@@ -3470,6 +3478,8 @@ type ParticipateRequest struct {
 	Kept            *KeptRange             `protobuf:"bytes,13,opt,name=kept,proto3" json:"kept,omitempty"`
 	Since           uint64                 `protobuf:"varint,14,opt,name=since,proto3" json:"since,omitempty"`
 	Pin             *SnapshotPin           `protobuf:"bytes,15,opt,name=pin,proto3" json:"pin,omitempty"`
+	AttemptDivision uint64                 `protobuf:"fixed64,16,opt,name=attempt_division,json=attemptDivision,proto3" json:"attempt_division,omitempty"`
+	AttemptExpires  uint64                 `protobuf:"varint,17,opt,name=attempt_expires,json=attemptExpires,proto3" json:"attempt_expires,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -3607,6 +3617,20 @@ func (x *ParticipateRequest) GetPin() *SnapshotPin {
 		return x.Pin
 	}
 	return nil
+}
+
+func (x *ParticipateRequest) GetAttemptDivision() uint64 {
+	if x != nil {
+		return x.AttemptDivision
+	}
+	return 0
+}
+
+func (x *ParticipateRequest) GetAttemptExpires() uint64 {
+	if x != nil {
+		return x.AttemptExpires
+	}
+	return 0
 }
 
 type TakeSnapshotRequest struct {
@@ -5757,6 +5781,50 @@ func (x *EtcdKeyspace) GetPausedUntilMs() uint64 {
 	return 0
 }
 
+type VoterSet struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeIds       []uint64               `protobuf:"varint,1,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VoterSet) Reset() {
+	*x = VoterSet{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VoterSet) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VoterSet) ProtoMessage() {}
+
+func (x *VoterSet) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VoterSet.ProtoReflect.Descriptor instead.
+func (*VoterSet) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{67}
+}
+
+func (x *VoterSet) GetNodeIds() []uint64 {
+	if x != nil {
+		return x.NodeIds
+	}
+	return nil
+}
+
 type ReadOptions struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	Consistency       Consistency            `protobuf:"varint,1,opt,name=consistency,proto3,enum=example.kv.internal.Consistency" json:"consistency,omitempty"`
@@ -5768,7 +5836,7 @@ type ReadOptions struct {
 
 func (x *ReadOptions) Reset() {
 	*x = ReadOptions{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5780,7 +5848,7 @@ func (x *ReadOptions) String() string {
 func (*ReadOptions) ProtoMessage() {}
 
 func (x *ReadOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5793,7 +5861,7 @@ func (x *ReadOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadOptions.ProtoReflect.Descriptor instead.
 func (*ReadOptions) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{67}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ReadOptions) GetConsistency() Consistency {
@@ -5832,7 +5900,7 @@ type Expiry struct {
 
 func (x *Expiry) Reset() {
 	*x = Expiry{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5844,7 +5912,7 @@ func (x *Expiry) String() string {
 func (*Expiry) ProtoMessage() {}
 
 func (x *Expiry) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5857,7 +5925,7 @@ func (x *Expiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Expiry.ProtoReflect.Descriptor instead.
 func (*Expiry) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{68}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *Expiry) GetWhen() isExpiry_When {
@@ -5948,7 +6016,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5960,7 +6028,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5973,7 +6041,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{69}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *Condition) GetKey() []byte {
@@ -6084,7 +6152,7 @@ type WriteOperation struct {
 
 func (x *WriteOperation) Reset() {
 	*x = WriteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6096,7 +6164,7 @@ func (x *WriteOperation) String() string {
 func (*WriteOperation) ProtoMessage() {}
 
 func (x *WriteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6109,7 +6177,7 @@ func (x *WriteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOperation.ProtoReflect.Descriptor instead.
 func (*WriteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{70}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *WriteOperation) GetOperation() isWriteOperation_Operation {
@@ -6193,7 +6261,7 @@ type KeptRange struct {
 
 func (x *KeptRange) Reset() {
 	*x = KeptRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6205,7 +6273,7 @@ func (x *KeptRange) String() string {
 func (*KeptRange) ProtoMessage() {}
 
 func (x *KeptRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6218,7 +6286,7 @@ func (x *KeptRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptRange.ProtoReflect.Descriptor instead.
 func (*KeptRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{71}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *KeptRange) GetStart() []byte {
@@ -6247,7 +6315,7 @@ type SnapshotPin struct {
 
 func (x *SnapshotPin) Reset() {
 	*x = SnapshotPin{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6259,7 +6327,7 @@ func (x *SnapshotPin) String() string {
 func (*SnapshotPin) ProtoMessage() {}
 
 func (x *SnapshotPin) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6272,7 +6340,7 @@ func (x *SnapshotPin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotPin.ProtoReflect.Descriptor instead.
 func (*SnapshotPin) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{72}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *SnapshotPin) GetId() uint64 {
@@ -6312,7 +6380,7 @@ type EtcdCall struct {
 
 func (x *EtcdCall) Reset() {
 	*x = EtcdCall{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6324,7 +6392,7 @@ func (x *EtcdCall) String() string {
 func (*EtcdCall) ProtoMessage() {}
 
 func (x *EtcdCall) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6337,7 +6405,7 @@ func (x *EtcdCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdCall.ProtoReflect.Descriptor instead.
 func (*EtcdCall) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{73}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *EtcdCall) GetUnused() []*EtcdCall {
@@ -6359,7 +6427,7 @@ type ResponseHeader struct {
 
 func (x *ResponseHeader) Reset() {
 	*x = ResponseHeader{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6371,7 +6439,7 @@ func (x *ResponseHeader) String() string {
 func (*ResponseHeader) ProtoMessage() {}
 
 func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6384,7 +6452,7 @@ func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResponseHeader.ProtoReflect.Descriptor instead.
 func (*ResponseHeader) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{74}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *ResponseHeader) GetShardId() uint64 {
@@ -6431,7 +6499,7 @@ type KeyValue struct {
 
 func (x *KeyValue) Reset() {
 	*x = KeyValue{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6443,7 +6511,7 @@ func (x *KeyValue) String() string {
 func (*KeyValue) ProtoMessage() {}
 
 func (x *KeyValue) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6456,7 +6524,7 @@ func (x *KeyValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValue.ProtoReflect.Descriptor instead.
 func (*KeyValue) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{75}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *KeyValue) GetKey() []byte {
@@ -6526,7 +6594,7 @@ type BoundViolation struct {
 
 func (x *BoundViolation) Reset() {
 	*x = BoundViolation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6538,7 +6606,7 @@ func (x *BoundViolation) String() string {
 func (*BoundViolation) ProtoMessage() {}
 
 func (x *BoundViolation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6551,7 +6619,7 @@ func (x *BoundViolation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BoundViolation.ProtoReflect.Descriptor instead.
 func (*BoundViolation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{76}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *BoundViolation) GetOperation() uint32 {
@@ -6585,7 +6653,7 @@ type RefusedAdd struct {
 
 func (x *RefusedAdd) Reset() {
 	*x = RefusedAdd{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6597,7 +6665,7 @@ func (x *RefusedAdd) String() string {
 func (*RefusedAdd) ProtoMessage() {}
 
 func (x *RefusedAdd) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6610,7 +6678,7 @@ func (x *RefusedAdd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedAdd.ProtoReflect.Descriptor instead.
 func (*RefusedAdd) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{77}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *RefusedAdd) GetPosition() uint32 {
@@ -6636,7 +6704,7 @@ type EtcdReply struct {
 
 func (x *EtcdReply) Reset() {
 	*x = EtcdReply{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6648,7 +6716,7 @@ func (x *EtcdReply) String() string {
 func (*EtcdReply) ProtoMessage() {}
 
 func (x *EtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6661,7 +6729,7 @@ func (x *EtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdReply.ProtoReflect.Descriptor instead.
 func (*EtcdReply) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{78}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *EtcdReply) GetUnused() []*EtcdReply {
@@ -6683,7 +6751,7 @@ type PutOperation struct {
 
 func (x *PutOperation) Reset() {
 	*x = PutOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6695,7 +6763,7 @@ func (x *PutOperation) String() string {
 func (*PutOperation) ProtoMessage() {}
 
 func (x *PutOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6708,7 +6776,7 @@ func (x *PutOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOperation.ProtoReflect.Descriptor instead.
 func (*PutOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{79}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *PutOperation) GetKey() []byte {
@@ -6748,7 +6816,7 @@ type DeleteOperation struct {
 
 func (x *DeleteOperation) Reset() {
 	*x = DeleteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6760,7 +6828,7 @@ func (x *DeleteOperation) String() string {
 func (*DeleteOperation) ProtoMessage() {}
 
 func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6773,7 +6841,7 @@ func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOperation.ProtoReflect.Descriptor instead.
 func (*DeleteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{80}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *DeleteOperation) GetKey() []byte {
@@ -6793,7 +6861,7 @@ type ExpireOperation struct {
 
 func (x *ExpireOperation) Reset() {
 	*x = ExpireOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6805,7 +6873,7 @@ func (x *ExpireOperation) String() string {
 func (*ExpireOperation) ProtoMessage() {}
 
 func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6818,7 +6886,7 @@ func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOperation.ProtoReflect.Descriptor instead.
 func (*ExpireOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{81}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *ExpireOperation) GetKey() []byte {
@@ -6849,7 +6917,7 @@ type AddOperation struct {
 
 func (x *AddOperation) Reset() {
 	*x = AddOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6861,7 +6929,7 @@ func (x *AddOperation) String() string {
 func (*AddOperation) ProtoMessage() {}
 
 func (x *AddOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6874,7 +6942,7 @@ func (x *AddOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddOperation.ProtoReflect.Descriptor instead.
 func (*AddOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{82}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *AddOperation) GetKey() []byte {
@@ -6929,7 +6997,7 @@ type EtcdVersion struct {
 
 func (x *EtcdVersion) Reset() {
 	*x = EtcdVersion{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6941,7 +7009,7 @@ func (x *EtcdVersion) String() string {
 func (*EtcdVersion) ProtoMessage() {}
 
 func (x *EtcdVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6954,7 +7022,7 @@ func (x *EtcdVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdVersion.ProtoReflect.Descriptor instead.
 func (*EtcdVersion) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{83}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *EtcdVersion) GetCreateRevision() int64 {
@@ -7146,7 +7214,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\aFailure\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\x05R\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12.\n" +
-	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"\xd5\x06\n" +
+	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"\x99\a\n" +
 	"\bKeyspace\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\rR\n" +
 	"keyspaceId\x12\x12\n" +
@@ -7169,7 +7237,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\alineage\x18\x10 \x01(\v2$.example.kv.internal.KeyspaceLineageR\alineage\x125\n" +
 	"\x04etcd\x18\x11 \x01(\v2!.example.kv.internal.EtcdKeyspaceR\x04etcd\x12\"\n" +
 	"\ris_redis_copy\x18\x12 \x01(\bR\visRedisCopy\x12#\n" +
-	"\rfast_failover\x18\x13 \x01(\bR\ffastFailoverB\x1a\n" +
+	"\rfast_failover\x18\x13 \x01(\bR\ffastFailover\x12B\n" +
+	"\rformer_voters\x18\x14 \x03(\v2\x1d.example.kv.internal.VoterSetR\fformerVotersB\x1a\n" +
 	"\x18_first_retention_seconds\"d\n" +
 	"\x0fKeyspaceListing\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\x12\x16\n" +
@@ -7223,7 +7292,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"count_only\x18\v \x01(\bR\tcountOnly\x12\"\n" +
 	"\n" +
 	"page_bytes\x18\f \x01(\rH\x00R\tpageBytes\x88\x01\x01B\r\n" +
-	"\v_page_bytes\"\xae\x05\n" +
+	"\v_page_bytes\"\x82\x06\n" +
 	"\x12ParticipateRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x128\n" +
 	"\x04step\x18\x02 \x01(\x0e2$.example.kv.internal.TransactionStepR\x04step\x12\"\n" +
@@ -7244,7 +7313,9 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\fis_otherwise\x18\f \x01(\bR\visOtherwise\x122\n" +
 	"\x04kept\x18\r \x01(\v2\x1e.example.kv.internal.KeptRangeR\x04kept\x12\x14\n" +
 	"\x05since\x18\x0e \x01(\x04R\x05since\x122\n" +
-	"\x03pin\x18\x0f \x01(\v2 .example.kv.internal.SnapshotPinR\x03pin\"\xb4\x01\n" +
+	"\x03pin\x18\x0f \x01(\v2 .example.kv.internal.SnapshotPinR\x03pin\x12)\n" +
+	"\x10attempt_division\x18\x10 \x01(\x06R\x0fattemptDivision\x12'\n" +
+	"\x0fattempt_expires\x18\x11 \x01(\x04R\x0eattemptExpires\"\xb4\x01\n" +
 	"\x13TakeSnapshotRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x17\n" +
 	"\akeep_ms\x18\x02 \x01(\x04R\x06keepMs\x12\x14\n" +
@@ -7410,7 +7481,9 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\fis_restoring\x18\x02 \x01(\bR\visRestoring\x120\n" +
 	"\x14replaces_keyspace_id\x18\x03 \x01(\rR\x12replacesKeyspaceId\x120\n" +
 	"\x14original_keyspace_id\x18\x04 \x01(\rR\x12originalKeyspaceId\x12&\n" +
-	"\x0fpaused_until_ms\x18\x05 \x01(\x04R\rpausedUntilMs\"\xaa\x01\n" +
+	"\x0fpaused_until_ms\x18\x05 \x01(\x04R\rpausedUntilMs\"%\n" +
+	"\bVoterSet\x12\x19\n" +
+	"\bnode_ids\x18\x01 \x03(\x04R\anodeIds\"\xaa\x01\n" +
 	"\vReadOptions\x12B\n" +
 	"\vconsistency\x18\x01 \x01(\x0e2 .example.kv.internal.ConsistencyR\vconsistency\x12(\n" +
 	"\x10max_staleness_ms\x18\x02 \x01(\x04R\x0emaxStalenessMs\x12-\n" +
@@ -7561,7 +7634,7 @@ func file_example_com_kv_internal_pb_messages_proto_rawDescGZIP() []byte {
 }
 
 var file_example_com_kv_internal_pb_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 84)
+var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 85)
 var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(KeyspaceKind)(0),               // 0: example.kv.internal.KeyspaceKind
 	(AuditLevel)(0),                 // 1: example.kv.internal.AuditLevel
@@ -7639,24 +7712,25 @@ var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(*KeyspaceLink)(nil),            // 73: example.kv.internal.KeyspaceLink
 	(*KeyspaceLineage)(nil),         // 74: example.kv.internal.KeyspaceLineage
 	(*EtcdKeyspace)(nil),            // 75: example.kv.internal.EtcdKeyspace
-	(*ReadOptions)(nil),             // 76: example.kv.internal.ReadOptions
-	(*Expiry)(nil),                  // 77: example.kv.internal.Expiry
-	(*Condition)(nil),               // 78: example.kv.internal.Condition
-	(*WriteOperation)(nil),          // 79: example.kv.internal.WriteOperation
-	(*KeptRange)(nil),               // 80: example.kv.internal.KeptRange
-	(*SnapshotPin)(nil),             // 81: example.kv.internal.SnapshotPin
-	(*EtcdCall)(nil),                // 82: example.kv.internal.EtcdCall
-	(*ResponseHeader)(nil),          // 83: example.kv.internal.ResponseHeader
-	(*KeyValue)(nil),                // 84: example.kv.internal.KeyValue
-	(*BoundViolation)(nil),          // 85: example.kv.internal.BoundViolation
-	(*RefusedAdd)(nil),              // 86: example.kv.internal.RefusedAdd
-	(*EtcdReply)(nil),               // 87: example.kv.internal.EtcdReply
-	(*PutOperation)(nil),            // 88: example.kv.internal.PutOperation
-	(*DeleteOperation)(nil),         // 89: example.kv.internal.DeleteOperation
-	(*ExpireOperation)(nil),         // 90: example.kv.internal.ExpireOperation
-	(*AddOperation)(nil),            // 91: example.kv.internal.AddOperation
-	(*EtcdVersion)(nil),             // 92: example.kv.internal.EtcdVersion
-	(*anypb.Any)(nil),               // 93: google.protobuf.Any
+	(*VoterSet)(nil),                // 76: example.kv.internal.VoterSet
+	(*ReadOptions)(nil),             // 77: example.kv.internal.ReadOptions
+	(*Expiry)(nil),                  // 78: example.kv.internal.Expiry
+	(*Condition)(nil),               // 79: example.kv.internal.Condition
+	(*WriteOperation)(nil),          // 80: example.kv.internal.WriteOperation
+	(*KeptRange)(nil),               // 81: example.kv.internal.KeptRange
+	(*SnapshotPin)(nil),             // 82: example.kv.internal.SnapshotPin
+	(*EtcdCall)(nil),                // 83: example.kv.internal.EtcdCall
+	(*ResponseHeader)(nil),          // 84: example.kv.internal.ResponseHeader
+	(*KeyValue)(nil),                // 85: example.kv.internal.KeyValue
+	(*BoundViolation)(nil),          // 86: example.kv.internal.BoundViolation
+	(*RefusedAdd)(nil),              // 87: example.kv.internal.RefusedAdd
+	(*EtcdReply)(nil),               // 88: example.kv.internal.EtcdReply
+	(*PutOperation)(nil),            // 89: example.kv.internal.PutOperation
+	(*DeleteOperation)(nil),         // 90: example.kv.internal.DeleteOperation
+	(*ExpireOperation)(nil),         // 91: example.kv.internal.ExpireOperation
+	(*AddOperation)(nil),            // 92: example.kv.internal.AddOperation
+	(*EtcdVersion)(nil),             // 93: example.kv.internal.EtcdVersion
+	(*anypb.Any)(nil),               // 94: google.protobuf.Any
 }
 var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	24,  // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
@@ -7718,7 +7792,7 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	70,  // 56: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
 	72,  // 57: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
 	70,  // 58: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
-	93,  // 59: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
+	94,  // 59: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
 	0,   // 60: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
 	3,   // 61: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
 	1,   // 62: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
@@ -7726,88 +7800,89 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	73,  // 64: example.kv.internal.Keyspace.link:type_name -> example.kv.internal.KeyspaceLink
 	74,  // 65: example.kv.internal.Keyspace.lineage:type_name -> example.kv.internal.KeyspaceLineage
 	75,  // 66: example.kv.internal.Keyspace.etcd:type_name -> example.kv.internal.EtcdKeyspace
-	33,  // 67: example.kv.internal.KeyspaceListing.keyspace:type_name -> example.kv.internal.Keyspace
-	26,  // 68: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
-	76,  // 69: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 70: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
-	77,  // 71: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 72: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 73: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
-	78,  // 74: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
-	77,  // 75: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 76: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
-	76,  // 77: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 78: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
-	78,  // 79: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
-	79,  // 80: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
-	26,  // 81: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
-	76,  // 82: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 83: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
-	5,   // 84: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
-	78,  // 85: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
-	79,  // 86: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
-	79,  // 87: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	80,  // 88: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
-	81,  // 89: example.kv.internal.ParticipateRequest.pin:type_name -> example.kv.internal.SnapshotPin
-	26,  // 90: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
-	81,  // 91: example.kv.internal.TakeSnapshotRequest.pin:type_name -> example.kv.internal.SnapshotPin
-	26,  // 92: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 93: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
-	78,  // 94: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
-	79,  // 95: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
-	79,  // 96: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	26,  // 97: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 98: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
-	77,  // 99: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 100: example.kv.internal.EtcdRequest.header:type_name -> example.kv.internal.RequestHeader
-	82,  // 101: example.kv.internal.EtcdRequest.call:type_name -> example.kv.internal.EtcdCall
-	26,  // 102: example.kv.internal.ReleaseSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
-	80,  // 103: example.kv.internal.ReleaseSnapshotRequest.kept:type_name -> example.kv.internal.KeptRange
-	83,  // 104: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 105: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
-	83,  // 106: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
-	83,  // 107: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	83,  // 108: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 109: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
-	83,  // 110: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 111: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
-	83,  // 112: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 113: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
-	85,  // 114: example.kv.internal.BatchWriteResponse.bound_violation:type_name -> example.kv.internal.BoundViolation
-	83,  // 115: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 116: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
-	83,  // 117: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
-	6,   // 118: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
-	84,  // 119: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
-	86,  // 120: example.kv.internal.ParticipateResponse.refused_add:type_name -> example.kv.internal.RefusedAdd
-	83,  // 121: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	83,  // 122: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
-	83,  // 123: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
-	83,  // 124: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
-	83,  // 125: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
-	83,  // 126: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
-	87,  // 127: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
-	83,  // 128: example.kv.internal.ReleaseSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 129: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
-	84,  // 130: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
-	7,   // 131: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
-	8,   // 132: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
-	88,  // 133: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
-	89,  // 134: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
-	90,  // 135: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
-	91,  // 136: example.kv.internal.WriteOperation.add:type_name -> example.kv.internal.AddOperation
-	82,  // 137: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
-	92,  // 138: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
-	87,  // 139: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
-	77,  // 140: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
-	92,  // 141: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
-	77,  // 142: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
-	77,  // 143: example.kv.internal.AddOperation.expiry:type_name -> example.kv.internal.Expiry
-	144, // [144:144] is the sub-list for method output_type
-	144, // [144:144] is the sub-list for method input_type
-	144, // [144:144] is the sub-list for extension type_name
-	144, // [144:144] is the sub-list for extension extendee
-	0,   // [0:144] is the sub-list for field type_name
+	76,  // 67: example.kv.internal.Keyspace.former_voters:type_name -> example.kv.internal.VoterSet
+	33,  // 68: example.kv.internal.KeyspaceListing.keyspace:type_name -> example.kv.internal.Keyspace
+	26,  // 69: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
+	77,  // 70: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 71: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
+	78,  // 72: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 73: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 74: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
+	79,  // 75: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
+	78,  // 76: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 77: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
+	77,  // 78: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 79: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
+	79,  // 80: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
+	80,  // 81: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
+	26,  // 82: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
+	77,  // 83: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 84: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
+	5,   // 85: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
+	79,  // 86: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
+	80,  // 87: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
+	80,  // 88: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	81,  // 89: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
+	82,  // 90: example.kv.internal.ParticipateRequest.pin:type_name -> example.kv.internal.SnapshotPin
+	26,  // 91: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
+	82,  // 92: example.kv.internal.TakeSnapshotRequest.pin:type_name -> example.kv.internal.SnapshotPin
+	26,  // 93: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 94: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
+	79,  // 95: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
+	80,  // 96: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
+	80,  // 97: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	26,  // 98: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 99: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
+	78,  // 100: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 101: example.kv.internal.EtcdRequest.header:type_name -> example.kv.internal.RequestHeader
+	83,  // 102: example.kv.internal.EtcdRequest.call:type_name -> example.kv.internal.EtcdCall
+	26,  // 103: example.kv.internal.ReleaseSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
+	81,  // 104: example.kv.internal.ReleaseSnapshotRequest.kept:type_name -> example.kv.internal.KeptRange
+	84,  // 105: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 106: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
+	84,  // 107: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 108: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 109: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 110: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
+	84,  // 111: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 112: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
+	84,  // 113: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 114: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
+	86,  // 115: example.kv.internal.BatchWriteResponse.bound_violation:type_name -> example.kv.internal.BoundViolation
+	84,  // 116: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 117: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
+	84,  // 118: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
+	6,   // 119: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
+	85,  // 120: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
+	87,  // 121: example.kv.internal.ParticipateResponse.refused_add:type_name -> example.kv.internal.RefusedAdd
+	84,  // 122: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 123: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 124: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 125: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 126: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 127: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
+	88,  // 128: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
+	84,  // 129: example.kv.internal.ReleaseSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 130: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
+	85,  // 131: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
+	7,   // 132: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
+	8,   // 133: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
+	89,  // 134: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
+	90,  // 135: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
+	91,  // 136: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
+	92,  // 137: example.kv.internal.WriteOperation.add:type_name -> example.kv.internal.AddOperation
+	83,  // 138: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
+	93,  // 139: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
+	88,  // 140: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
+	78,  // 141: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
+	93,  // 142: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
+	78,  // 143: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
+	78,  // 144: example.kv.internal.AddOperation.expiry:type_name -> example.kv.internal.Expiry
+	145, // [145:145] is the sub-list for method output_type
+	145, // [145:145] is the sub-list for method input_type
+	145, // [145:145] is the sub-list for extension type_name
+	145, // [145:145] is the sub-list for extension extendee
+	0,   // [0:145] is the sub-list for field type_name
 }
 
 func init() { file_example_com_kv_internal_pb_messages_proto_init() }
@@ -7869,35 +7944,35 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[29].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[32].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[47].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[68].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[69].OneofWrappers = []any{
 		(*Expiry_AfterMs)(nil),
 		(*Expiry_AtMs)(nil),
 		(*Expiry_LeaseMs)(nil),
 		(*Expiry_LeaseId)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[69].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[70].OneofWrappers = []any{
 		(*Condition_Value)(nil),
 		(*Condition_CommitTimestamp)(nil),
 		(*Condition_Exists)(nil),
 		(*Condition_NoOthersBefore)(nil),
 		(*Condition_SealedAs)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[70].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[71].OneofWrappers = []any{
 		(*WriteOperation_Put)(nil),
 		(*WriteOperation_Delete)(nil),
 		(*WriteOperation_Expire)(nil),
 		(*WriteOperation_Add)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[75].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[77].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[82].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[76].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[78].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[83].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_example_com_kv_internal_pb_messages_proto_rawDesc), len(file_example_com_kv_internal_pb_messages_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   84,
+			NumMessages:   85,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -576,7 +576,7 @@ class TakeTurnResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ...) -> None: ...
 
 class ParticipateRequest(_message.Message):
-    __slots__ = ("header", "step", "participants", "began", "latest", "conditions", "operations", "commit_timestamp", "keep_ms", "has_otherwise", "otherwise", "is_otherwise", "kept", "since", "pin")
+    __slots__ = ("header", "step", "participants", "began", "latest", "conditions", "operations", "commit_timestamp", "keep_ms", "has_otherwise", "otherwise", "is_otherwise", "kept", "since", "pin", "attempt_division", "attempt_expires")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     PARTICIPANTS_FIELD_NUMBER: _ClassVar[int]
@@ -592,6 +592,8 @@ class ParticipateRequest(_message.Message):
     KEPT_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     PIN_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_DIVISION_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_EXPIRES_FIELD_NUMBER: _ClassVar[int]
     header: RequestHeader
     step: TransactionStep
     participants: bytes
@@ -607,7 +609,9 @@ class ParticipateRequest(_message.Message):
     kept: KeptRange
     since: int
     pin: SnapshotPin
-    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., step: _Optional[_Union[TransactionStep, str]] = ..., participants: _Optional[bytes] = ..., began: _Optional[int] = ..., latest: _Optional[int] = ..., conditions: _Optional[_Iterable[_Union[Condition, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ..., commit_timestamp: _Optional[int] = ..., keep_ms: _Optional[int] = ..., has_otherwise: _Optional[bool] = ..., otherwise: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ..., is_otherwise: _Optional[bool] = ..., kept: _Optional[_Union[KeptRange, _Mapping]] = ..., since: _Optional[int] = ..., pin: _Optional[_Union[SnapshotPin, _Mapping]] = ...) -> None: ...
+    attempt_division: int
+    attempt_expires: int
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., step: _Optional[_Union[TransactionStep, str]] = ..., participants: _Optional[bytes] = ..., began: _Optional[int] = ..., latest: _Optional[int] = ..., conditions: _Optional[_Iterable[_Union[Condition, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ..., commit_timestamp: _Optional[int] = ..., keep_ms: _Optional[int] = ..., has_otherwise: _Optional[bool] = ..., otherwise: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ..., is_otherwise: _Optional[bool] = ..., kept: _Optional[_Union[KeptRange, _Mapping]] = ..., since: _Optional[int] = ..., pin: _Optional[_Union[SnapshotPin, _Mapping]] = ..., attempt_division: _Optional[int] = ..., attempt_expires: _Optional[int] = ...) -> None: ...
 
 class KeptRange(_message.Message):
     __slots__ = ("start", "end")
@@ -1159,7 +1163,7 @@ class DeleteKeyspaceResponse(_message.Message):
     def __init__(self, keyspace: _Optional[_Union[Keyspace, _Mapping]] = ...) -> None: ...
 
 class Keyspace(_message.Message):
-    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage", "etcd", "is_redis_copy", "fast_failover")
+    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage", "etcd", "is_redis_copy", "fast_failover", "former_voters")
     KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -1179,6 +1183,7 @@ class Keyspace(_message.Message):
     ETCD_FIELD_NUMBER: _ClassVar[int]
     IS_REDIS_COPY_FIELD_NUMBER: _ClassVar[int]
     FAST_FAILOVER_FIELD_NUMBER: _ClassVar[int]
+    FORMER_VOTERS_FIELD_NUMBER: _ClassVar[int]
     keyspace_id: int
     name: str
     kind: KeyspaceKind
@@ -1198,7 +1203,8 @@ class Keyspace(_message.Message):
     etcd: EtcdKeyspace
     is_redis_copy: bool
     fast_failover: bool
-    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ..., etcd: _Optional[_Union[EtcdKeyspace, _Mapping]] = ..., is_redis_copy: _Optional[bool] = ..., fast_failover: _Optional[bool] = ...) -> None: ...
+    former_voters: _containers.RepeatedCompositeFieldContainer[VoterSet]
+    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ..., etcd: _Optional[_Union[EtcdKeyspace, _Mapping]] = ..., is_redis_copy: _Optional[bool] = ..., fast_failover: _Optional[bool] = ..., former_voters: _Optional[_Iterable[_Union[VoterSet, _Mapping]]] = ...) -> None: ...
 
 class KeyspaceListing(_message.Message):
     __slots__ = ("keyspace", "shards")
@@ -1243,3 +1249,9 @@ class EtcdKeyspace(_message.Message):
     original_keyspace_id: int
     paused_until_ms: int
     def __init__(self, generation: _Optional[int] = ..., is_restoring: _Optional[bool] = ..., replaces_keyspace_id: _Optional[int] = ..., original_keyspace_id: _Optional[int] = ..., paused_until_ms: _Optional[int] = ...) -> None: ...
+
+class VoterSet(_message.Message):
+    __slots__ = ("node_ids",)
+    NODE_IDS_FIELD_NUMBER: _ClassVar[int]
+    node_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, node_ids: _Optional[_Iterable[int]] = ...) -> None: ...

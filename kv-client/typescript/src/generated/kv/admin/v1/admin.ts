@@ -79,6 +79,11 @@ export interface Keyspace {
   etcd: EtcdKeyspace | undefined;
   isRedisCopy: boolean;
   fastFailover: boolean;
+  formerVoters: VoterSet[];
+}
+
+export interface VoterSet {
+  nodeIds: bigint[];
 }
 
 export interface EtcdKeyspace {
@@ -165,6 +170,7 @@ function createBaseKeyspace(): Keyspace {
     etcd: undefined,
     isRedisCopy: false,
     fastFailover: false,
+    formerVoters: [],
   };
 }
 
@@ -244,6 +250,9 @@ export const Keyspace: MessageFns<Keyspace> = {
     }
     if (message.fastFailover !== false) {
       writer.uint32(152).bool(message.fastFailover);
+    }
+    for (const v of message.formerVoters) {
+      VoterSet.encode(v!, writer.uint32(162).fork()).join();
     }
     return writer;
   },
@@ -412,6 +421,77 @@ export const Keyspace: MessageFns<Keyspace> = {
 
             message.fastFailover = reader.bool();
             continue;
+          }
+          case 20: {
+            if (tag !== 162) {
+              break;
+            }
+
+            message.formerVoters.push(VoterSet.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseVoterSet(): VoterSet {
+  return { nodeIds: [] };
+}
+
+export const VoterSet: MessageFns<VoterSet> = {
+  encode(message: VoterSet, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.nodeIds.length !== 0) {
+      writer.uint32(10).fork();
+      for (const v of message.nodeIds) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field nodeIds of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): VoterSet {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseVoterSet();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag === 8) {
+              message.nodeIds.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 10) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.nodeIds.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
           }
         }
         if ((tag & 7) === 4 || tag === 0) {
