@@ -256,8 +256,8 @@ errors! {
         retry_after: Duration,
     } => Unavailable, "OUTCOME_UNKNOWN", Unknown, Elsewhere;
 
-    /// The client already declared this sequence finished (it may have been applied), or the write was refused earlier
-    /// (it was not). In both cases, this attempt is not applied.
+    /// The client already declared this sequence finished, or the shard has evicted its reply. An earlier attempt may
+    /// have been applied, but this one is not.
     #[error("sequence {sequence} of this client was already finished or refused, and can no longer be applied")]
     SessionStale {
         /// The sequence in the request.
@@ -273,9 +273,9 @@ errors! {
         retry_after: Duration,
     } => Unavailable, "LOCKED", NotApplied, Here;
 
-    /// The transaction was aborted because another transaction was waiting for it or its coordinator failed. It will
-    /// never be applied under this sequence.
-    #[error("the transaction was aborted in favour of another transaction: retry with a new sequence")]
+    /// The transaction was aborted because another transaction was waiting for it or its coordinator failed, or an
+    /// earlier attempt of the write was refused. It will never be applied under this sequence.
+    #[error("the write was aborted in favour of another transaction, or was refused earlier: retry with a new sequence")]
     Yielded {
         /// The timestamp of the first attempt. Pass it as `header.began` when retrying, because older transactions have
         /// priority.

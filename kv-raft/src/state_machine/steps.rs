@@ -7,6 +7,7 @@
 //!
 //! Not here: storing transaction records (`transactions`); single-shard commands (`decide`).
 
+use kv_proto::ids::Sequence;
 use kv_proto::timestamp::Timestamp;
 
 use super::counter;
@@ -35,8 +36,9 @@ pub(super) fn decide<'a, V: View>(
             Ok(unchanged(Reply::Locked))
         }
         Step::Prepare { latest, .. } => prepare(view, commit, command, tag, latest),
-        // The prepared attempt will settle the session, so this one never prepares here.
-        Step::Inquire | Step::Finish { .. } if prepared.is_some() && !is_own => Ok(unchanged(Reply::Aborted)),
+        // The prepared attempt will settle the session, so this one never prepares here. But that attempt may have
+        // committed, so this is no proof that the write is not applied.
+        Step::Inquire | Step::Finish { .. } if prepared.is_some() && !is_own => Ok(unchanged(Reply::SessionStale)),
         Step::Inquire | Step::Finish { .. } => Ok(abort_unless_prepared(view, commit, tag, attempt)),
         Step::Forget => {
             let is_over = is_own && prepared.is_none();
@@ -232,10 +234,16 @@ fn repeat<'a, V: View>(view: &V, tag: SessionTag, attempt: Option<Attempt>, repl
 /// Commits or aborts a prepared transaction. `prepared` is its decoded prepare command.
 pub(super) fn finish<'a, V: View>(
     view: &V,
-    &Finish { tag, commit, prepared_at, .. }: &Finish,
+    &Finish { tag, commit, prepared_at, is_repeated, .. }: &Finish,
     prepared: &Command<'a>,
 ) -> Result<Decision<'a>, V::Error> {
     let id = tag.transaction();
+    if is_repeated {
+        // The write is applied, so it must not count as refused. Its results are lost, as after an eviction.
+        let tag = SessionTag { lowest_unfinished: Sequence(tag.sequence.0.saturating_add(1)), ..tag };
+        let edits = vec![Edit::SetTransaction { id, txn_record: None }, Edit::Settle { tag, outcome: None }];
+        return Ok(Decision { reply: Reply::SessionStale, edits });
+    }
     let Some(commit) = commit else {
         let settle = Edit::Settle { tag, outcome: Some(Outcome::Refused) };
         return Ok(Decision {

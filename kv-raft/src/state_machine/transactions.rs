@@ -25,6 +25,8 @@ pub(crate) struct Finish {
     pub(crate) part: Bytes,
     /// When the part was prepared.
     pub(crate) prepared_at: Timestamp,
+    /// Whether the part was prepared after the commit. It then repeats a part that this shard has applied and forgotten.
+    pub(crate) is_repeated: bool,
 }
 
 /// The records of a shard's unresolved transactions.
@@ -57,9 +59,8 @@ impl Transactions {
         let tag = command.session?;
         let record = self.txn_record(tag.transaction()).filter(|record| record.belongs_to(command.attempt()))?;
         let TransactionRecord::Prepared { command: part, prepared, .. } = record else { return None };
-        // A part that was prepared after the commit repeats one that this shard has applied and forgotten.
-        let commit = commit.filter(|commit| command.attempt().is_none() || prepared.commit <= commit.at);
-        Some(Finish { tag, commit, part: part.clone(), prepared_at: prepared.commit })
+        let is_repeated = command.attempt().is_some() && commit.is_some_and(|commit| prepared.commit > commit.at);
+        Some(Finish { tag, commit, part: part.clone(), prepared_at: prepared.commit, is_repeated })
     }
 
     /// Adds a record from its stored row.

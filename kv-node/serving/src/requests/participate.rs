@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kv_node_state::router::creating;
 use kv_proto::errors::ServiceError;
-use kv_proto::levels::{NAMED_ATTEMPTS, SCHEDULES, STAGED_TRANSACTIONS, TRANSACTIONS};
+use kv_proto::levels::{SCHEDULES, STAGED_TRANSACTIONS, TRANSACTIONS};
 use kv_proto::limits::{
     EXPIRES_MS_MAX, KEYSPACE_SHARDS_MAX, SNAPSHOT_MS_MAX, STAGED_PARTS_MAX, TIMEOUT_MS_MAX, TRANSACTION_SHARDS_MAX,
 };
@@ -111,9 +111,7 @@ impl Kind for ParticipateRequest {
     }
 
     fn level(&self) -> u32 {
-        let own = if attempt(self).is_some() {
-            NAMED_ATTEMPTS
-        } else if is_staged(&self.participants) {
+        let own = if is_staged(&self.participants) {
             STAGED_TRANSACTIONS
         } else if self.since == 0 {
             TRANSACTIONS

@@ -5,6 +5,7 @@
 use kv_node_state::errors;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
+use kv_proto::levels::NAMED_ATTEMPTS;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{ParticipateRequest, ReleaseSnapshotRequest, TransactionState, TransactionStep};
@@ -22,6 +23,12 @@ pub(super) fn check_write(call: &local::Call<'_>, request: &Request) -> Result<(
         requests::etcd::refuse_ttls(request)?;
     }
     call.check_level(requests::level(request))?;
+    // Every node has a level pending before any activates it, so a node that lags need not refuse a named step.
+    if matches!(request, Request::Participate(step) if step.attempt_expires != 0)
+        && call.catalog.feature_levels().1 < NAMED_ATTEMPTS
+    {
+        call.check_level(NAMED_ATTEMPTS)?;
+    }
     call.check_link(request)
 }
 
@@ -82,7 +89,7 @@ pub(super) fn response(
         let prepared = transaction.and_then(|transaction| call.replica.prepared_attempt(transaction));
         // If the part has been resolved meanwhile, the inquiry is repeated.
         if prepared.ok_or_else(|| errors::locked(call.shard.id()))? != Attempt::unnamed(&step.participants) {
-            answer.set_state(TransactionState::Aborted);
+            answer.set_state(TransactionState::Forgotten);
         }
     }
     Ok(response)

@@ -298,7 +298,13 @@ impl Server {
             };
         }
         if matches!(verdict, Verdict::Refused { .. } | Verdict::AddRefused(_) | Verdict::Aborted) {
-            self.spawn_resolution(transaction.clone(), Resolution::Abort);
+            // An abort without a name could hit a part of an earlier attempt whose commit only the primary remembers.
+            let is_primary_missing = missing.first() == transaction.participants.first();
+            let needs_primary = attempt.is_none() && is_primary_missing && !is_snapshot;
+            self.spawn_resolution(
+                transaction.clone(),
+                if needs_primary { Resolution::Query } else { Resolution::Abort },
+            );
         }
         self.metrics.transactions.get_or_create(&[("outcome", verdict.label())]).inc();
         // Recovery resolves an undecided transaction, unless the client resends it first.

@@ -20,7 +20,7 @@ pub(super) enum Recovery {
     Propose {
         /// `None` proposes an abort.
         commit: Option<Commit>,
-        /// The indexes of the parts to abort first. A retry has prepared them in shards that had forgotten the commit.
+        /// The indexes of the parts to discard. A retry has prepared them in shards that had forgotten the commit.
         repeated: Vec<usize>,
     },
 }

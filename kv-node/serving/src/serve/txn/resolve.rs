@@ -199,7 +199,9 @@ impl Server {
         let Recovery::Propose { commit, repeated } = recovery else {
             return self.finish_parts(transaction, 0, None).await.map(drop);
         };
-        for abort in repeated.into_iter().filter_map(|part| transaction.steps(TransactionStep::Finish).nth(part)) {
+        // A shard discards a repeated part by itself if the commit names its attempt.
+        let repeated = repeated.into_iter().filter(|_| transaction.attempt.is_none());
+        for abort in repeated.filter_map(|part| transaction.steps(TransactionStep::Finish).nth(part)) {
             self.send_with_retries(abort).await?;
         }
         let Some(primary) = transaction.participants.first() else { return Ok(()) };
