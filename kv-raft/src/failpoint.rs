@@ -40,19 +40,6 @@ macro_rules! failpoint {
     };
 }
 
-/// A point in async code at which the simulation may stall the task. The simulation has one thread, so a failpoint in
-/// synchronous code gets a stall point of the same name at the enclosing await.
-#[cfg(feature = "sim")]
-#[macro_export]
-macro_rules! stall_point {
-    ($name:literal) => {
-        $crate::simulated::stall($name, None).await
-    };
-    ($name:literal, $shard:expr) => {
-        $crate::simulated::stall($name, Some($shard)).await
-    };
-}
-
 /// A point at which the simulation may stall the task. It compiles to nothing in this build.
 #[cfg(not(feature = "sim"))]
 #[macro_export]

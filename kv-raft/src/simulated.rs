@@ -163,6 +163,18 @@ pub(crate) async fn disk(step: Disk) {
     }
 }
 
+/// A point in async code at which the simulation may stall the task. The simulation has one thread, so a failpoint in
+/// synchronous code gets a stall point of the same name at the enclosing await.
+#[macro_export]
+macro_rules! stall_point {
+    ($name:literal) => {
+        $crate::simulated::stall($name, None).await
+    };
+    ($name:literal, $shard:expr) => {
+        $crate::simulated::stall($name, Some($shard)).await
+    };
+}
+
 /// Waits for as long as the simulation stalls this point. Called by [`stall_point!`](crate::stall_point).
 pub async fn stall(point: &'static str, shard: Option<ShardId>) {
     if let Some(duration) = WORLD.get().and_then(|world| world.stall(point, shard)) {

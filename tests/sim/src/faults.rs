@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use kv_proto::ids::ShardId;
 use rand::rngs::StdRng;
-use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::{Notify, mpsc};
 use turmoil::Sim;
@@ -469,41 +469,6 @@ impl Faults {
         let holds: Vec<u64> = shard.nodes().map(|node| node.0).collect();
         let others = view.members().map(|node| node.node_id).filter(|node| !holds.contains(node)).collect();
         Some((shard.id().0, holds, others))
-    }
-
-    fn transfer(&mut self) -> bool {
-        let Some((shard, holds, _)) = self.shard() else { return false };
-        let Some(to) = holds.choose(&mut self.rng).copied() else { return false };
-        self.order(AdminCall::Transfer { shard, to });
-        true
-    }
-
-    fn relocate(&mut self) -> bool {
-        let Some((shard, holds, others)) = self.shard() else { return false };
-        let (Some(from), Some(to)) = (holds.choose(&mut self.rng).copied(), others.choose(&mut self.rng).copied())
-        else {
-            return false;
-        };
-        self.order(AdminCall::Move { shard, from, to });
-        true
-    }
-
-    /// Gives a shard more or fewer voters, and later the previous ones. It keeps two, because the controller takes a
-    /// drop to one voter for a forced recovery, which ends all watches.
-    fn change_voters(&mut self, now: u64) -> bool {
-        let Some((shard, holds, others)) = self.shard() else { return false };
-        let mut nodes = holds.clone();
-        nodes.shuffle(&mut self.rng);
-        nodes.extend(others);
-        nodes.truncate(self.rng.random_range(2..=nodes.len().max(2)));
-        self.order(AdminCall::ChangeVoters { shard, nodes });
-        self.after(now, 1_000..4_000, End::Voters(shard, holds));
-        true
-    }
-
-    fn order(&self, order: AdminCall) {
-        // If the queue is full, the fault is skipped.
-        let _ = self.orders.try_send(order);
     }
 }
 

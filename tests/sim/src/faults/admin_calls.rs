@@ -5,8 +5,11 @@
 use futures::{StreamExt as _, stream};
 use kv_client::admin::{Admin, pb};
 use kv_proto::pb::admin::v1::{MergeShardsRequest, SplitShardRequest};
+use rand::RngExt as _;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use tokio::sync::mpsc;
 
+use super::{End, Faults};
 use crate::world::World;
 
 const CALLS_AT_ONCE: usize = 4;
@@ -21,6 +24,43 @@ pub(crate) enum AdminCall {
     Merge { shard: u64 },
     Drain { node: u64 },
     Undrain { node: u64 },
+}
+
+impl Faults {
+    pub(super) fn transfer(&mut self) -> bool {
+        let Some((shard, holds, _)) = self.shard() else { return false };
+        let Some(to) = holds.choose(&mut self.rng).copied() else { return false };
+        self.order(AdminCall::Transfer { shard, to });
+        true
+    }
+
+    pub(super) fn relocate(&mut self) -> bool {
+        let Some((shard, holds, others)) = self.shard() else { return false };
+        let (Some(from), Some(to)) = (holds.choose(&mut self.rng).copied(), others.choose(&mut self.rng).copied())
+        else {
+            return false;
+        };
+        self.order(AdminCall::Move { shard, from, to });
+        true
+    }
+
+    /// Gives a shard more or fewer voters, and later the previous ones. It keeps two, because the controller takes a
+    /// drop to one voter for a forced recovery, which ends all watches.
+    pub(super) fn change_voters(&mut self, now: u64) -> bool {
+        let Some((shard, holds, others)) = self.shard() else { return false };
+        let mut nodes = holds.clone();
+        nodes.shuffle(&mut self.rng);
+        nodes.extend(others);
+        nodes.truncate(self.rng.random_range(2..=nodes.len().max(2)));
+        self.order(AdminCall::ChangeVoters { shard, nodes });
+        self.after(now, 1_000..4_000, End::Voters(shard, holds));
+        true
+    }
+
+    pub(super) fn order(&self, order: AdminCall) {
+        // If the queue is full, the fault is skipped.
+        let _ = self.orders.try_send(order);
+    }
 }
 
 /// Sends each order once. Only an undrain is retried, so that every drain is undone.

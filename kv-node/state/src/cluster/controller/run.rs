@@ -5,7 +5,9 @@
 //! - a non-empty plan is recomputed from a linearizable read of the catalog before it is executed;
 //! - rounds do not overlap.
 //!
-//! Not here: deciding on steps (`plan`); fetching the nodes' status (`reports`).
+//! Not here: deciding on steps (`plan`); fetching the nodes' status (`reports`); the steps of a merge (`merges`).
+
+mod merges;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,30 +15,24 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryFutureExt as _, stream};
 use kv_node_base::config::{Config, live};
-use kv_node_base::refusals::refused;
 use kv_node_base::time::now_ms;
 use kv_node_base::{log, stalls};
 use kv_node_catalog::current::CurrentCatalog;
 use kv_node_catalog::{Records, store, view};
-use kv_node_planner::controller::committed::{CommittedRange, has_members, has_range_epoch};
+use kv_node_planner::controller::committed::has_members;
 use kv_node_planner::controller::downtime::DowntimeTracker;
-use kv_node_planner::controller::merge::{self, MergeBoundary};
 use kv_node_planner::controller::observed::{Observed, SharedObservation, Sizes};
 use kv_node_planner::controller::plan::{awaits_nodes, plan};
 use kv_node_planner::controller::restarts::RestartTracker;
-use kv_node_planner::controller::step::{
-    AutoSplit, GroupCheck, GroupCondition, GroupStep, GroupStepKind, Merge, MergeKind, MergeParticipant, Step,
-};
+use kv_node_planner::controller::step::{AutoSplit, GroupCheck, GroupCondition, GroupStep, GroupStepKind, Step};
 use kv_node_planner::controller::transfers::Transfers;
 use kv_node_planner::edits::splits;
-use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
-use kv_proto::keys::SLOT_PREFIX_BYTES;
-use kv_proto::pb::admin::v1::{Shard, SplitShardRequest};
+use kv_proto::pb::admin::v1::SplitShardRequest;
 use kv_proto::pb::raft::v1::replica_step_request::Step as WireStep;
 use kv_proto::pb::raft::v1::{
-    AbsorbStep, AddLearnerStep, CedeStep, ChangeVotersStep, FenceStep, FindSplitKeyStep, FreezeStep, RemoveLearnerStep,
-    ReplicaStepRequest, ReportStep, SplitStep, ThawStep, TransferLeaderStep,
+    AddLearnerStep, ChangeVotersStep, FindSplitKeyStep, FreezeStep, RemoveLearnerStep, ReplicaStepRequest, ReportStep,
+    SplitStep, TransferLeaderStep,
 };
 use kv_raft::replica::Replica;
 use kv_raft::types::LogId;
@@ -93,9 +89,6 @@ const STEP_WRITES: u32 = 3;
 
 /// The controller waits this many leases for the lease of a leader that it cannot reach.
 const LEASE_MARGIN_FACTOR: u128 = 2;
-
-const SNAPSHOT_PINNED: &str =
-    "a snapshot is still pinned, perhaps by a finished export, backup or watch: try again later";
 
 /// The placement controller. Every node has one, which is active while the node leads shard 1.
 pub struct Controller {
@@ -392,76 +385,6 @@ impl Controller {
                 None
             }
         }
-    }
-
-    /// Executes a step of a merge and returns the step that records the boundary. After an interruption, the next round
-    /// finds the source frozen or a range epoch raised.
-    async fn merge(&self, records: &Records, step: &Merge) -> Option<Step> {
-        let action = records.actions.get(&step.action)?;
-        let [target, source] = [&step.target, &step.source].map(|side| records.shards.get(&side.shard));
-        let target = target?;
-        let source = source?;
-        match self.boundary(step, source).await {
-            Ok(boundary) => Some(merge::follow(action, [target, source], &boundary, now_ms())),
-            // No keys have moved.
-            Err(ServiceError::Refused { why, .. }) => Some(merge::refused(action, &why, now_ms())),
-            Err(error) => {
-                log::info!(shard = target.shard_id, giver = source.shard_id, %error, "merge step failed; the next round retries");
-                None
-            }
-        }
-    }
-
-    async fn boundary(&self, step: &Merge, source: &Shard) -> Result<MergeBoundary, ServiceError> {
-        let ask = |side: &MergeParticipant, wire: WireStep| {
-            self.peers.replica_step(
-                NodeId(side.leader_node),
-                self.request(side.shard, side.epoch, wire),
-                self.step_timeout(),
-            )
-        };
-        let commit =
-            |side: &MergeParticipant, wire: WireStep| ask(side, wire).map_ok(|response| CommittedRange::of(&response));
-        let fence = |side: &MergeParticipant| commit(side, WireStep::Fence(FenceStep {}));
-        let (frozen, target, refusal) = match step.kind {
-            MergeKind::Resolve { refusal } => {
-                // A target that has lost a split ends where the source ends, without having its keys.
-                if !has_range_epoch(&ask(&step.target, WireStep::Report(ReportStep {})).await?, step.target.range_epoch)
-                {
-                    return Err(refused(format!(
-                        "shard {} has lost a split or merge in a forced recovery",
-                        step.target.shard
-                    )));
-                }
-                // The source comes first. No chunk can be ceded after its fence, and none absorbed after the target's.
-                (fence(&step.source).await?, fence(&step.target).await?, refusal)
-            }
-            MergeKind::MoveChunk { is_hashed } => {
-                let cede = CedeStep {
-                    range_epoch: step.source.range_epoch,
-                    takers_range_epoch: step.target.range_epoch,
-                    together_bytes: if is_hashed { u32::try_from(SLOT_PREFIX_BYTES).unwrap_or(0) } else { 0 },
-                };
-                let ceded = ask(&step.source, WireStep::Cede(cede)).await?;
-                let frozen = CommittedRange::of(&ceded);
-                failpoint!("merge.ceded", await);
-                let target = commit(&step.target, WireStep::Absorb(AbsorbStep { piece: ceded.piece })).await?;
-                if target.epoch() > step.target.range_epoch {
-                    (frozen, target, None)
-                } else {
-                    // A replaced controller may send the same chunk again, when the pin has expired.
-                    (frozen, fence(&step.target).await?, Some(SNAPSHOT_PINNED))
-                }
-            }
-        };
-        failpoint!("merge.taken", await);
-        let source = if *target.end() == source.end {
-            frozen
-        } else {
-            let thaw = ThawStep { range_epoch: frozen.epoch(), start: target.end().clone() };
-            commit(&step.source, WireStep::Thaw(thaw)).await?
-        };
-        Ok(MergeBoundary { target, source, refusal: refusal.map(str::to_owned) })
     }
 
     fn step_timeout(&self) -> Duration {
