@@ -8,6 +8,8 @@ use kv_proto::pb::admin::v1::ShardListing;
 use super::{ClusterState, Finding, Severity, finding};
 use crate::shards::leader_of;
 
+const RESTORE: &str = "kvctl backup restore DIRECTORY --only NAME --rename NAME=restored";
+
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let facts = &cluster.facts;
     let lost = facts.shards.iter().filter_map(narrower_than_catalog).filter(|id| {
@@ -19,7 +21,7 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
         let what = format!("shard {id} lacks the last part of its key range, so requests for those keys fail");
         finding(Severity::Critical, "range-lost", format!("shard {id}"), what)
             .help("find the shard's keyspace", format!("kvctl shard describe {id}"))
-            .help("restore that keyspace from a backup, under another name", "kvctl backup restore --help".to_owned())
+            .help("restore that keyspace from a backup, under another name", RESTORE.to_owned())
     };
     lost.map(report).collect()
 }
