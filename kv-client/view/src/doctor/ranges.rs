@@ -8,7 +8,7 @@ use kv_proto::pb::admin::v1::ShardListing;
 use super::{ClusterState, Finding, Severity, finding};
 use crate::shards::leader_of;
 
-const RESTORE: &str = "kvctl backup restore DIRECTORY --only NAME --rename NAME=restored";
+const RESTORE: &str = "kvctl backup restore TARGET --only NAME --rename NAME=restored";
 
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let facts = &cluster.facts;

@@ -28,7 +28,7 @@ use kv_node_planner::controller::step::{AutoSplit, GroupCheck, GroupCondition, G
 use kv_node_planner::controller::transfers::Transfers;
 use kv_node_planner::edits::splits;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
-use kv_proto::pb::admin::v1::SplitShardRequest;
+use kv_proto::pb::admin::v1::{Shard, SplitShardRequest};
 use kv_proto::pb::raft::v1::replica_step_request::Step as WireStep;
 use kv_proto::pb::raft::v1::{
     AddLearnerStep, ChangeVotersStep, FindSplitKeyStep, FreezeStep, RemoveLearnerStep, ReplicaStepRequest, ReportStep,
