@@ -47,6 +47,8 @@ pub enum Event<'a> {
         /// Its key range.
         range: &'a KeyRange,
     },
+    /// A membership entry was appended. It is in effect from now on, before it is on any disk.
+    Configured(LogId, &'a Membership),
     /// A split created this replica of the shard, with this membership.
     Born(ReplicaId, &'a Membership),
     /// An entry that may change the shard's key range was applied. [`Event::Applied`] follows.
@@ -179,6 +181,14 @@ macro_rules! stall_point {
 pub async fn stall(point: &'static str, shard: Option<ShardId>) {
     if let Some(duration) = WORLD.get().and_then(|world| world.stall(point, shard)) {
         tokio::time::sleep(duration).await;
+    }
+}
+
+pub(crate) fn saw_memberships(shard: ShardId, entries: &[Entry]) {
+    for entry in entries {
+        if let openraft::EntryPayload::Membership(membership) = &entry.payload {
+            saw(shard, Event::Configured(entry.log_id, membership));
+        }
     }
 }
 

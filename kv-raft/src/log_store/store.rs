@@ -106,6 +106,8 @@ impl LogStore {
         let shared = self.shared();
         #[cfg(test)]
         shared.fault.before_append();
+        #[cfg(feature = "sim")]
+        crate::simulated::saw_memberships(self.log.shard, &entries);
         let bytes = entries.iter().map(codec::entry_bytes).sum();
         let append = |state: &mut State| {
             shared.cached.add(state.append(self.log.shard, &entries)?);

@@ -143,6 +143,10 @@ impl Oracle {
             }
             Event::Written { replica, write } => self.written(node, shard, replica.map(|replica| replica.0), write),
             Event::Committed(log_id) => self.commits.committed(shard, *log_id, &self.disks),
+            Event::Configured(log_id, membership) => {
+                self.commits.membership(shard, *log_id, membership.get_joint_config());
+                Ok(())
+            }
             Event::Born(replica, membership) => {
                 self.disks.born(node, shard, *replica);
                 self.commits.membership(shard, BIRTH, membership.get_joint_config());
@@ -187,9 +191,6 @@ impl Oracle {
                 for entry in *entries {
                     let before = self.disks.disk(node, shard).last();
                     self.logs.appended(shard, entry, before)?;
-                    if let EntryPayload::Membership(membership) = &entry.payload {
-                        self.commits.membership(shard, entry.log_id, membership.get_joint_config());
-                    }
                     self.disks.disk(node, shard).append(entry.log_id)?;
                 }
                 Ok(())
@@ -236,6 +237,7 @@ impl Oracle {
             | Event::Loaded { .. }
             | Event::Installed(_)
             | Event::Born(..)
+            | Event::Configured(..)
             | Event::Leads { .. }
             | Event::Served { .. } => format!("{node} {shard} {event:?}"),
         };
@@ -252,6 +254,7 @@ fn may_lose_rows(event: &Event<'_>) -> bool {
         Event::Found { .. }
         | Event::Committed(_)
         | Event::Born(..)
+        | Event::Configured(..)
         | Event::Reshaped { .. }
         | Event::Leads { .. }
         | Event::Served { .. } => false,

@@ -37,7 +37,7 @@ struct Commit {
 pub(super) struct CommittedOnQuorum(BTreeMap<ShardId, Chain>);
 
 impl CommittedOnQuorum {
-    /// Records a membership that a replica has written.
+    /// Records a membership that a replica has appended.
     pub(super) fn membership(&mut self, shard: ShardId, log_id: LogId, joint: &[BTreeSet<u64>]) {
         let known = self.0.entry(shard).or_default().memberships.entry(log_id.index).or_default();
         if known.iter().all(|(known, _)| *known != log_id) {
@@ -84,7 +84,7 @@ impl CommittedOnQuorum {
         committed.is_some_and(|(_, joint)| joint.len() > 1)
     }
 
-    /// Every membership that was ever written.
+    /// Every membership that was ever appended.
     pub(super) fn memberships(&self, shard: ShardId) -> impl Iterator<Item = &Joint> {
         let known = self.0.get(&shard).into_iter().flat_map(|chain| chain.memberships.values());
         known.flatten().map(|(_, joint)| joint)
