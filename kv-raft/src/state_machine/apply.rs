@@ -73,7 +73,7 @@ pub(crate) struct Chunk<'a> {
 enum Content<'a> {
     Nothing,
     Commands(EntryCommands<'a>),
-    AdminCommand(Timestamp, AdminCommand),
+    AdminCommand(Timestamp, Box<AdminCommand>),
     Membership(StoredMembership),
 }
 
@@ -91,7 +91,7 @@ impl<'a> Chunk<'a> {
                 EntryPayload::Normal(batch) if batch.is_admin() => {
                     let damaged = |error| DataError::Failed(format!("shard {shard}, entry {}: {error}", entry.log_id));
                     let (stamp, admin) = batch.decode_admin().map_err(damaged)?;
-                    Content::AdminCommand(stamp, admin)
+                    Content::AdminCommand(stamp, Box::new(admin))
                 }
                 EntryPayload::Normal(batch) => {
                     let damaged = |error| DataError::Failed(format!("shard {shard}, entry {}: {error}", entry.log_id));
