@@ -21,7 +21,7 @@ use super::cluster_state::ClusterState;
 use super::copies::{CopySlots, STARTS_PER_ROUND_MAX, Urgency};
 use super::step::{Step, catalog};
 use crate::edits::actions::{Caller, movement, removal, voters, watch};
-use crate::edits::nodes::has_voter_elsewhere;
+use crate::edits::nodes::{has_voter_elsewhere, spare_learner};
 use crate::edits::{BY_CHECK, BY_DRAIN, FORCE_QUORUM, replica_on, voter_nodes};
 use crate::placement::PlacementCounts;
 use crate::zones::others;
@@ -91,7 +91,8 @@ impl ClusterState<'_> {
             let is_lost = self.state(from) == NodeState::Lost;
             let reason =
                 if is_lost { format!("the data of node {from} is lost") } else { format!("node {from} is draining") };
-            if let Some(to) = self.new_host(shard, from, targets) {
+            let learner = || spare_learner(self.records, shard, from).filter(|node| self.observed.alive.contains(node));
+            if let Some(to) = self.new_host(shard, from, targets).or_else(learner) {
                 return Some(Action { reason, ..movement(shard, from, to, action_id, &caller) });
             }
             let force = [FORCE_QUORUM.to_owned(), BY_DRAIN.to_owned()];

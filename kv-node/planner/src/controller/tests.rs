@@ -160,6 +160,11 @@ fn automatically_split_neighbours_that_stay_small_are_merged() {
 }
 
 #[test]
+fn a_drain_promotes_a_learner_if_no_other_node_is_free() {
+    run("a_drain_after_a_cancelled_one");
+}
+
+#[test]
 fn an_outdated_status_does_not_finish_a_merge() {
     run("a_merge_with_a_lagging_leader");
 }

@@ -169,6 +169,14 @@ fn readmit(
     Ok(Node { state: NodeState::Active.into(), moved_ms: now_ms, drain_forced: false, ..node.clone() })
 }
 
+/// Returns an active node whose learner can succeed the voter on `from`, such as the target of a cancelled move.
+#[must_use]
+pub fn spare_learner(records: &Records, shard: &Shard, from: u64) -> Option<u64> {
+    let is_active = |node: &u64| records.nodes.get(node).is_some_and(|node| node.state() == NodeState::Active);
+    let learners = super::learner_nodes(shard);
+    learners.iter().copied().find(is_active).filter(|_| !learners.contains(&from))
+}
+
 /// Cancels the running actions that take replicas off a node.
 fn cancel_departures(records: &Records, node_id: u64, why: &str, now_ms: u64, change: &mut Change) {
     for action in records.actions.values().filter(|action| runs(action) && action.from_node_id == node_id) {
@@ -215,7 +223,8 @@ pub fn drain(
     let targets = PlacementCounts::of(&after);
     let mut cluster = cluster(records)?;
     for shard in records.shards.values().filter(|shard| replica_on(shard, node_id).is_some()) {
-        if targets.least(&others(shard, node_id), &BTreeSet::new()).is_some() {
+        let has_target = targets.least(&others(shard, node_id), &BTreeSet::new()).is_some();
+        if has_target || spare_learner(records, shard, node_id).is_some() {
             continue;
         }
         let id = shard.shard_id;
