@@ -102,9 +102,19 @@ pub fn data_bytes(listing: &ShardListing) -> u64 {
     leader_of(listing).or_else(largest).map_or(0, |replica| replica.data_bytes)
 }
 
-/// Returns whether a shard's leader cannot reach a majority.
+/// Returns whether a shard's leader cannot reach a majority that accepts its entries.
 pub fn lacks_quorum(listing: &ShardListing) -> bool {
-    leader_of(listing).is_some_and(|leader| leader.no_quorum)
+    leader_of(listing).is_some_and(|leader| leader.no_quorum || needs_empty_voter(listing))
+}
+
+/// Returns whether a shard's majority includes an empty voter. That voter answers heartbeats, but no write commits until
+/// it has its data.
+pub fn needs_empty_voter(listing: &ShardListing) -> bool {
+    let replicas = listing.shard.iter().flat_map(|shard| &shard.replicas);
+    let voters: Vec<&Replica> = replicas.filter(|replica| replica.role() == ReplicaRole::Voter).collect();
+    let running = voters.iter().filter(|voter| status_of(listing, voter).is_some()).count();
+    let empty = empty_voters(listing).len();
+    empty > 0 && running.saturating_sub(empty) * 2 <= voters.len()
 }
 
 /// Returns the nodes whose full disks make a shard's leader refuse writes. Older builds report none.
@@ -197,7 +207,7 @@ pub fn worst_lag(listing: &ShardListing) -> Option<u64> {
 /// Returns the name of a shard's state. `asleep` means hibernated.
 pub fn state(listing: &ShardListing) -> &'static str {
     match leader_of(listing) {
-        Some(leader) if leader.no_quorum => "no quorum",
+        Some(_) if lacks_quorum(listing) => "no quorum",
         Some(leader) if !leader.full_node_ids.is_empty() => "read-only",
         Some(leader) if leader.hibernated => "asleep",
         Some(_) => "serving",

@@ -3,6 +3,8 @@
 //!
 //! Not here: shards that hold their keys on too few disks (`voters`).
 
+use std::collections::BTreeSet;
+
 use kv_proto::pb::admin::v1::ShardListing;
 
 use super::{ClusterState, Finding, Severity, finding};
@@ -12,10 +14,15 @@ const RESTORE: &str = "kvctl backup restore TARGET --only NAME --rename NAME=res
 
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let facts = &cluster.facts;
+    // An outdated catalog lacks the latest splits.
+    let statuses = facts.nodes.iter().filter_map(|node| node.status.as_ref());
+    if statuses.map(|status| status.catalog_version).collect::<BTreeSet<_>>().len() > 1 {
+        return Vec::new();
+    }
     let lost = facts.shards.iter().filter_map(narrower_than_catalog).filter(|id| {
         // The catalog learns of a split a moment after the group.
         let has_lasted = facts.earlier.iter().any(|old| narrower_than_catalog(old) == Some(*id));
-        !cluster.has_running_action(*id) && (facts.earlier.is_empty() || has_lasted)
+        !cluster.has_running_action(*id) && has_lasted
     });
     let report = |id| {
         let what = format!("shard {id} lacks the last part of its key range, so requests for those keys fail");
@@ -39,7 +46,7 @@ mod tests {
     use kv_proto::pb::admin::v1::{Action, ActionState};
 
     use super::super::Facts;
-    use super::super::tests::{NOW, healthy, names};
+    use super::super::tests::{NOW, healthy, names, status};
 
     fn with_ends(in_catalog: (&'static str, u64), in_group: (&'static str, u64)) -> Facts {
         let mut facts = healthy();
@@ -49,6 +56,7 @@ mod tests {
         for status in &mut listing.replicas {
             (status.range_end, status.range_epoch) = (in_group.0.into(), in_group.1);
         }
+        facts.earlier = facts.shards.clone();
         facts
     }
 
@@ -59,10 +67,12 @@ mod tests {
         assert!(!is_reported(&with_ends(("m", 1), ("z", 2))), "the catalog has not recorded a merge");
         let mut facts = with_ends(("z", 0), ("m", 1));
         assert!(is_reported(&facts));
-        facts.earlier = healthy().shards;
-        assert!(!is_reported(&facts), "a split may just have been applied");
-        facts.earlier = facts.shards.clone();
-        assert!(is_reported(&facts));
+        for earlier in [Vec::new(), healthy().shards] {
+            assert!(!is_reported(&Facts { earlier, ..with_ends(("z", 0), ("m", 1)) }), "a split may be new");
+        }
+        status(&mut facts, 1).catalog_version += 1;
+        assert!(!is_reported(&facts), "the catalog may be outdated");
+        let mut facts = with_ends(("z", 0), ("m", 1));
         let state = ActionState::Running.into();
         facts.actions = vec![Action { shard_id: 3, state, started_ms: NOW, ..Default::default() }];
         assert!(!is_reported(&facts));

@@ -12,7 +12,7 @@ use kv_proto::pb::admin::v1::ShardListing;
 
 use super::shards::{AffectedShards, is_unavailable};
 use super::{ClusterState, Finding, Severity, finding};
-use crate::shards::{empty_voters, is_joint};
+use crate::shards::{empty_voters, is_joint, needs_empty_voter};
 
 /// A replica usually gets its data sooner after a split.
 const SPLIT_GRACE_MS: u64 = 10_000;
@@ -20,7 +20,7 @@ const SPLIT_GRACE_MS: u64 = 10_000;
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let id = |listing: &ShardListing| listing.shard.as_ref().map_or(0, |shard| shard.shard_id);
     let earlier: BTreeMap<u64, &ShardListing> = cluster.facts.earlier.iter().map(|old| (id(old), old)).collect();
-    let mut empty: BTreeMap<Vec<u64>, Vec<&ShardListing>> = BTreeMap::new();
+    let mut empty: BTreeMap<(Vec<u64>, bool), Vec<&ShardListing>> = BTreeMap::new();
     let mut joint = Vec::new();
     for listing in &cluster.facts.shards {
         let Some(shard) = &listing.shard else { continue };
@@ -34,27 +34,31 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
             shard.range_changed_ms > 0 && cluster.facts.now_ms >= shard.range_changed_ms + SPLIT_GRACE_MS;
         let stays_empty = was(|old| !empty_voters(old).is_empty()).unwrap_or(is_old_split);
         if !nodes.is_empty() && (stays_empty || is_unavailable(listing)) {
-            empty.entry(nodes).or_default().push(listing);
+            empty.entry((nodes, needs_empty_voter(listing))).or_default().push(listing);
         }
         let stays_joint = || was(is_joint).unwrap_or_else(|| !cluster.has_running_action(shard.shard_id));
         if is_joint(listing) && (stays_joint() || is_unavailable(listing)) {
             joint.push(listing);
         }
     }
-    let empty = empty.iter().map(|(nodes, shards)| empty_finding(cluster, nodes, &AffectedShards::new(shards)));
+    let empty = empty.iter().map(|((nodes, blocks_writes), shards)| {
+        empty_finding(cluster, nodes, *blocks_writes, &AffectedShards::new(shards))
+    });
     empty.chain((!joint.is_empty()).then(|| joint_finding(&AffectedShards::new(&joint)))).collect()
 }
 
-fn empty_finding(cluster: &ClusterState<'_>, nodes: &[u64], shards: &AffectedShards) -> Finding {
+fn empty_finding(cluster: &ClusterState<'_>, nodes: &[u64], blocks_writes: bool, shards: &AffectedShards) -> Finding {
     let pronoun = if shards.ids.len() == 1 { "its" } else { "their" };
+    let (severity, effect) =
+        if blocks_writes { (Severity::Critical, ", and writes fail") } else { (Severity::Warning, "") };
     let what = format!(
-        "{} {} no data yet on {}, so {pronoun} keys are on fewer disks than {pronoun} voters suggest",
+        "{} {} no data yet on {}, so {pronoun} keys are on fewer disks than {pronoun} voters suggest{effect}",
         shards.title,
         shards.verbs.0,
         cluster.names(nodes)
     );
     let node = nodes.first().copied().unwrap_or_default();
-    finding(Severity::Warning, "voters-empty", shards.subject(), what)
+    finding(severity, "voters-empty", shards.subject(), what)
         .help(
             "the leader copies the data; stop or erase no other node until it has",
             format!("kvctl shard describe {}", shards.first()),
@@ -114,6 +118,17 @@ mod tests {
         let empty = empty_a_follower(&mut facts);
         kill(&mut facts, if empty == 3 { 2 } else { 3 });
         assert_eq!(text(&facts, "node-down").1.len(), 1, "only its start is advised");
+    }
+
+    #[test]
+    fn a_shard_has_no_quorum_while_its_majority_includes_an_empty_voter() {
+        let mut facts = healthy();
+        let empty = empty_a_follower(&mut facts);
+        assert_eq!(crate::shards::state(&facts.shards[1]), "serving");
+        facts.shards[1].replicas.retain(|status| status.role == "leader" || status.node_id == empty);
+        facts.earlier = facts.shards.clone();
+        assert_eq!(crate::shards::state(&facts.shards[1]), "no quorum");
+        assert!(names(&facts).iter().any(|name| name == "critical voters-empty shard 3"));
     }
 
     #[test]
