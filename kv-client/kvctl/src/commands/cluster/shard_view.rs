@@ -277,7 +277,7 @@ mod tests {
         listing.replicas[0].joint = true;
         assert_eq!(state(&listing).text(), "serving, changing voters");
         listing.replicas[1] = ReplicaStatus { replica_id: 2, role: "learner".into(), ..Default::default() };
-        assert_eq!(replicas(&listing, listing.shard.as_ref().unwrap()).text(), "1* 2~ 3! 4+");
+        assert_eq!(replicas(&listing, listing.shard.as_ref().unwrap()).text(), "1? 2~ 3! 4+");
         let text = describe(&listing, &kinds(), Style::default());
         assert!(text.contains("no data yet on node 2") && text.contains("change of voters is unfinished"), "{text}");
         let json = to_json(&listing, &kinds());
