@@ -15,6 +15,7 @@ pub mod log_store;
 pub mod storage;
 pub mod codec;
 pub mod background;
+pub mod limits;
 pub mod blocking;
 pub mod clock;
 pub mod disk_space;

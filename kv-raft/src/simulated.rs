@@ -1,5 +1,5 @@
 //! Hooks for the deterministic simulation (the feature `sim`). Nodes report events to one [`World`], which supplies disk
-//! delays, stalls, compaction backlogs and clock offsets.
+//! delays, stalls, compaction backlogs, clock offsets and lower limits.
 //!
 //! Invariants: an event is reported immediately, on the thread that caused it; the hooks do not change a node's logic.
 //!
@@ -13,6 +13,7 @@ use kv_proto::key_range::KeyRange;
 
 use crate::admin_command::AdminCommand;
 use crate::command::Replies;
+use crate::limits::Limit;
 use crate::types::{Entry, LogId, Membership, SnapshotMeta, Vote};
 
 /// An event on a simulated node.
@@ -132,6 +133,8 @@ pub trait World: Send + Sync {
     fn level0_files(&self) -> u64;
     /// Returns whether logs are purged even if that frees only a few entries.
     fn purges_eagerly(&self) -> bool;
+    /// Returns the value of a limit in this run, given its real value. All nodes get the same.
+    fn limit(&self, limit: Limit, real: u64) -> u64;
     /// Reports that a node took a code path that a campaign must cover.
     fn count(&self, path: &'static str);
 }
@@ -202,6 +205,10 @@ pub(crate) fn level0_files() -> Option<u64> {
 
 pub(crate) fn purges_eagerly() -> bool {
     WORLD.get().is_some_and(|world| world.purges_eagerly())
+}
+
+pub(crate) fn limit(limit: Limit, real: u64) -> u64 {
+    WORLD.get().map_or(real, |world| world.limit(limit, real))
 }
 
 pub(crate) fn count(path: &'static str) {

@@ -34,6 +34,8 @@ use kv_proto::limits::TIMEOUT_MS_MAX;
 use kv_proto::timestamp::Timestamp;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
+use crate::limits::Limit;
+
 /// Ends the participant list of a staged transaction. No shard has this id. Requires feature level
 /// [`kv_proto::levels::STAGED_TRANSACTIONS`].
 pub const STAGED_MARKER: ShardId = ShardId(0);
@@ -90,8 +92,9 @@ impl Attempt {
     /// Names an attempt that starts at `now`, given the digest of its division.
     #[must_use]
     pub fn starting(now: Timestamp, division: u64) -> Self {
-        let period_start = now.millis() - now.millis() % ATTEMPT_PERIOD_MS;
-        Self { division, expires: Timestamp::from_millis(period_start + ATTEMPT_LIFETIME_MS_MAX) }
+        let period_start = now.millis() - now.millis() % Limit::TimeoutMultipleMs.of(ATTEMPT_PERIOD_MS);
+        let expires = period_start + Limit::TimeoutMultipleMs.of(ATTEMPT_LIFETIME_MS_MAX);
+        Self { division, expires: Timestamp::from_millis(expires) }
     }
 
     /// Names the attempt of a part that was prepared without a name, by its encoded participants. It never expires.

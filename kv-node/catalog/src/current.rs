@@ -183,6 +183,7 @@ impl CurrentCatalog {
         if version <= known.version() {
             return Err(PublishError::Known);
         }
+        kv_raft::stall_point!("catalog.write");
         // Encoding and indexing block too: their cost grows with the number of shards.
         let saved = kv_raft::blocking::spawn_blocking(move || {
             let newer = make(known.catalog()).ok_or(PublishError::DeltaMismatch)?;

@@ -17,6 +17,7 @@ use rocksdb::{
 use super::mvcc::gc::{CollectorFactory, Safepoints};
 use crate::background;
 use crate::flow::backlog;
+use crate::limits::Limit;
 use crate::timing::FLUSH_BYTES_DEFAULT;
 
 /// The data engine's resource limits.
@@ -367,7 +368,7 @@ pub(super) fn replica_buffers_bytes(options: &DataOptions) -> usize {
 
 /// Returns the total capacity of the change buffers.
 pub(super) fn change_buffer_bytes(options: &DataOptions) -> usize {
-    options.write_buffer_bytes / CHANGE_BUFFER_DIVISOR
+    Limit::ChangeBufferBytes.of_count(options.write_buffer_bytes / CHANGE_BUFFER_DIVISOR)
 }
 
 /// Returns the memory for all memtables.

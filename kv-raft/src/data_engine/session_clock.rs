@@ -12,6 +12,8 @@
 use bincode::{Decode, Encode};
 use kv_proto::timestamp::Timestamp;
 
+use crate::limits::Limit;
+
 /// The maximum advance per entry. Sessions age more slowly on a shard that is written less often.
 pub(crate) const STEP_MAX_MS: u64 = 10_000;
 
@@ -50,7 +52,7 @@ impl SessionClock {
 
     /// Advances the clock for an applied entry with this stamp.
     pub(crate) fn advance(&mut self, stamp: Timestamp) {
-        let step = stamp.millis().saturating_sub(self.last_stamp).min(STEP_MAX_MS);
+        let step = stamp.millis().saturating_sub(self.last_stamp).min(Limit::TimeoutMultipleMs.of(STEP_MAX_MS));
         self.now.0 = self.now.0.saturating_add(step);
         self.last_stamp = stamp.millis();
     }

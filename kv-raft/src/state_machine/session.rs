@@ -28,6 +28,7 @@ use crate::command::{Reply, SessionTag, Sums};
 use crate::data_engine::DataError;
 use crate::data_engine::session_clock::{SessionClock, SessionTime};
 use crate::data_engine::{format1, rows};
+use crate::limits::Limit;
 use crate::transaction::ATTEMPT_LIFETIME_MS_MAX;
 
 const CLIENTS_MAX: usize = SHARD_CLIENTS_MAX;
@@ -202,8 +203,13 @@ impl Sessions {
     }
 
     fn has_room(&self) -> bool {
-        self.by_client.len() < CLIENTS_MAX
-            || self.by_use.first().is_some_and(|(last_use, _)| self.is_older(*last_use, RETRY_WINDOW))
+        self.by_client.len() < Limit::Sessions.of_count(CLIENTS_MAX)
+            || self.by_use.first().is_some_and(|(last_use, _)| self.may_evict(*last_use))
+    }
+
+    /// Returns whether a client that last wrote at this time has stopped retrying.
+    fn may_evict(&self, last_use: SessionTime) -> bool {
+        self.is_older(last_use, Limit::TimeoutMultipleMs.of_duration(RETRY_WINDOW))
     }
 
     /// Records a write's outcome. `None` records a retry, which only updates the time of last use.
@@ -257,10 +263,13 @@ impl Sessions {
     fn forget_idle(&mut self) {
         for _ in 0..EXPIRED_AT_ONCE {
             let Some((last_use, client)) = self.by_use.first().copied() else { return };
-            let crowded = self.by_client.len() > CLIENTS_MAX;
-            if !self.is_older(last_use, if crowded { RETRY_WINDOW } else { IDLE_TIMEOUT }) {
+            let is_crowded = self.by_client.len() > Limit::Sessions.of_count(CLIENTS_MAX);
+            let is_expired = self.is_older(last_use, Limit::SessionIdleMs.of_duration(IDLE_TIMEOUT));
+            if !(is_expired || is_crowded && self.may_evict(last_use)) {
                 return;
             }
+            #[cfg(feature = "sim")]
+            crate::simulated::count(if is_expired { "expired_sessions" } else { "evicted_sessions" });
             self.take(client);
             self.changed.insert(client);
         }
@@ -269,10 +278,12 @@ impl Sessions {
     /// Evicts replies until the total fits. It takes half of a session at a time, to avoid rewriting its row for each
     /// reply.
     fn make_room(&mut self) {
-        while self.total > TOTAL_MAX
+        while self.total > Limit::Replies.of_count(TOTAL_MAX)
             && let Some((_, client)) = self.with_outcomes.first().copied()
             && let Some(mut session) = self.take(client)
         {
+            #[cfg(feature = "sim")]
+            crate::simulated::count("evicted_replies");
             session.evict_oldest(session.outcomes.len().div_ceil(2));
             self.put(client, session);
             self.changed.insert(client);

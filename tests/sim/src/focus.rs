@@ -31,6 +31,8 @@ pub(crate) enum Reaction {
     StallCatchUp,
     /// All nodes stall briefly between the steps of a merge.
     StallMerge,
+    /// A random node keeps its old catalog, while it still serves clients.
+    StallCatalog,
     /// The clock of the replica's node steps ahead for a while, within `clock_offset_max`.
     StepClock,
     /// The replica's node crashes within a round trip.
@@ -65,7 +67,7 @@ pub(crate) enum Focus {
     Absence,
     /// Voters are added and removed, and those changes are interrupted.
     Voters,
-    /// Watched shards merge slowly, beside transactions and between leaders whose clocks differ.
+    /// Watched shards merge slowly, beside transactions and between nodes whose clocks and catalogs differ.
     Merges,
     /// The rules of all other foci, each less often.
     Mixed,
@@ -84,7 +86,8 @@ impl Focus {
 
     pub(crate) fn rules(self) -> &'static [Rule] {
         use Reaction::{
-            Crash, CrashPeer, Deafen, Lag, Lead, Merge, MoveController, StallCatchUp, StallMerge, StepClock, Transfer,
+            Crash, CrashPeer, Deafen, Lag, Lead, Merge, MoveController, StallCatalog, StallCatchUp, StallMerge,
+            StepClock, Transfer,
         };
         match self {
             Self::LateApply => &[
@@ -106,6 +109,8 @@ impl Focus {
             Self::Merges => &[
                 Rule { cue: Cue::SplitApplied, probability: 0.9, reactions: &[Transfer, Merge] },
                 Rule { cue: Cue::FreezeProposed, probability: 0.9, reactions: &[StallMerge, StepClock] },
+                Rule { cue: Cue::FreezeProposed, probability: 0.6, reactions: &[StallCatalog] },
+                Rule { cue: Cue::SplitProposed, probability: 0.2, reactions: &[StallCatalog] },
             ],
             Self::Mixed => &[],
         }

@@ -30,6 +30,7 @@ mod oracle;
 mod stalls;
 
 mod plan;
+mod limits;
 mod focus;
 
 fn main() -> anyhow::Result<std::process::ExitCode> {

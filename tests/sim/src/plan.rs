@@ -14,6 +14,7 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::focus::Focus;
+use crate::limits::Limits;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -298,6 +299,8 @@ pub(crate) struct Plan {
     pub(crate) purges_eagerly: bool,
     /// The wall clock of each machine is this many milliseconds ahead throughout the run.
     pub(crate) skews_ms: Vec<i64>,
+    /// Only a seed with a focus lowers any, once its workloads are chosen.
+    pub(crate) limits: Limits,
 }
 
 /// Seeds from here on may have watchers. Lower seeds have none, because another client would change their runs.
@@ -402,6 +405,7 @@ impl Plan {
             purges_eagerly: false,
             has_respites: false,
             skews_ms: Vec::new(),
+            limits: Limits::default(),
         };
         if seed >= WATCHED {
             plan.watchers = rng.random_range(0..=2);
@@ -459,6 +463,8 @@ impl Plan {
             self.watchers = 2;
             self.keys = self.keys.max(6);
             self.batch_clients = 4;
+            // Two catalogs divide a batch differently, and both across shards, only around a merge of three shards.
+            self.shards = self.shards.max(2);
         } else if rng.random_bool(0.5) {
             self.skews_ms = (0..self.nodes).map(|_| rng.random_range(-SKEW_MS_MAX..=SKEW_MS_MAX)).collect();
         }

@@ -23,6 +23,7 @@ use turmoil::Sim;
 
 use crate::clients;
 use crate::faults::{self, Faults};
+use crate::limits::Limits;
 use crate::node;
 use crate::operator;
 use crate::plan::{Plan, Shape};
@@ -63,7 +64,10 @@ struct Run {
 
 /// Runs a seed with the nodes' files in the empty directory `disks`, and returns its report.
 pub(crate) fn run(seed: u64, ticks: u64, disks: &Path) -> Result<Value> {
-    let plan = Plan::draw(seed, ticks);
+    let mut plan = Plan::draw(seed, ticks);
+    if plan.focus.is_some() {
+        plan.limits = Limits::draw(plan.rng("limits"), workloads::longest_timeout(&plan));
+    }
     tracing::info!(?plan, "begins");
     let world = World::new(plan, disks);
     if world.plan.encrypts() {

@@ -9,11 +9,13 @@ mod backups;
 mod bulk;
 mod encryption;
 mod redis;
+mod retries;
 
 mod backup_operator;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::future::LocalBoxFuture;
@@ -21,6 +23,7 @@ use kv_workloads::context::{Context, Judgement};
 use kv_workloads::registry::{self, lease_reads};
 
 use self::backup_operator::BackupOperator;
+use crate::limits::TIMEOUT_MIN;
 use crate::node::{REDIS, REDIS_SHARE};
 use crate::plan::{BULK, BULK_SHARE, ENCRYPTION, ENCRYPTION_SHARE, Kind, Plan};
 use crate::world::World;
@@ -29,19 +32,42 @@ use crate::world::World;
 struct Workload {
     name: &'static str,
     share: f64,
+    timeout: Duration,
     run: fn(Context, World) -> LocalBoxFuture<'static, anyhow::Result<Judgement>>,
 }
 
 const BACKUPS: &str = "backups";
 
 const SIMULATION_ONLY: &[Workload] = &[
-    Workload { name: REDIS, share: REDIS_SHARE, run: |context, world| Box::pin(redis::run(context, world)) },
-    Workload { name: BACKUPS, share: 0.3, run: |context, world| Box::pin(backups::run(context, world)) },
-    Workload { name: BULK, share: BULK_SHARE, run: |context, world| Box::pin(bulk::run(context, world)) },
+    Workload {
+        name: REDIS,
+        share: REDIS_SHARE,
+        timeout: redis::LONG_TIMEOUT,
+        run: |context, world| Box::pin(redis::run(context, world)),
+    },
+    Workload {
+        name: BACKUPS,
+        share: 0.3,
+        timeout: TIMEOUT_MIN,
+        run: |context, world| Box::pin(backups::run(context, world)),
+    },
+    Workload {
+        name: BULK,
+        share: BULK_SHARE,
+        timeout: bulk::LONG_TIMEOUT,
+        run: |context, world| Box::pin(bulk::run(context, world)),
+    },
     Workload {
         name: ENCRYPTION,
         share: ENCRYPTION_SHARE,
+        timeout: TIMEOUT_MIN,
         run: |context, world| Box::pin(encryption::run(context, world)),
+    },
+    Workload {
+        name: retries::NAME,
+        share: 0.3,
+        timeout: TIMEOUT_MIN,
+        run: |context, world| Box::pin(retries::run(context, world)),
     },
 ];
 
@@ -60,9 +86,19 @@ fn is_chosen(plan: &Plan, name: &str, share: f64) -> bool {
     let is_drawn = plan.draws(name, share);
     if name == lease_reads::NAME {
         plan.has_resets() && (is_drawn || plan.kinds.contains(&Kind::Depose))
+    } else if name == retries::NAME {
+        plan.focus.is_some() && (is_drawn || plan.batch_clients > 0)
     } else {
         is_drawn
     }
+}
+
+/// Returns the longest time for which a client of the seed resends a write.
+pub(crate) fn longest_timeout(plan: &Plan) -> Duration {
+    let shared = registry::ALL.iter().map(|workload| (workload.name, workload.timeout));
+    let all = shared.chain(SIMULATION_ONLY.iter().map(|workload| (workload.name, workload.timeout)));
+    let timeouts = all.filter(|(name, _)| chosen(plan).any(|other| other == *name)).map(|(_, timeout)| timeout);
+    timeouts.fold(TIMEOUT_MIN, Duration::max)
 }
 
 /// Returns the names of the workloads that a seed runs in full, and of their optional parts.

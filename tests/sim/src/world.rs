@@ -19,6 +19,7 @@ use kv_proto::ids::{KeyspaceId, ShardId};
 use kv_proto::keys::keyspace_range;
 use kv_proto::levels::{FIRST, NEWEST};
 use kv_proto::pb::admin::v1::KeyspaceState;
+use kv_raft::limits::Limit;
 use kv_raft::simulated::{Disk, Event, Write};
 use kv_workloads::context::Judgement;
 use kv_workloads::environment::Phase;
@@ -359,6 +360,10 @@ impl kv_raft::simulated::World for World {
 
     fn purges_eagerly(&self) -> bool {
         self.plan.purges_eagerly
+    }
+
+    fn limit(&self, limit: Limit, real: u64) -> u64 {
+        self.plan.limits.value(limit, real)
     }
 
     fn count(&self, path: &'static str) {

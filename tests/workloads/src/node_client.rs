@@ -1,4 +1,4 @@
-//! Sends each call once, to one node and without a session, so that the checkers see that node's own response.
+//! Sends each call once and to one node, so that the checkers see that node's own response.
 //!
 //! Not here: routing and retries (kv-client); recording (recorder).
 
@@ -10,6 +10,7 @@ use kv_net::dial::{Settings, dial};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
+use kv_proto::pb::v1::write_operation::Operation;
 use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
@@ -22,7 +23,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Outlasts an election, but leaves some outcomes unknown.
 const REQUEST_TIMEOUT_MS: u32 = 2_000;
 
-/// A plain gRPC client of one keyspace on one node. The node refuses a call for a shard that it does not lead.
+/// A plain gRPC client of one keyspace on one node. Except for a batch, the node refuses a call for a shard that it
+/// does not lead.
 #[derive(Debug)]
 pub struct NodeClient {
     address: String,
@@ -38,7 +40,27 @@ impl NodeClient {
         Self { address, keyspace: keyspace.to_owned(), metadata, service: None }
     }
 
-    /// Writes a key.
+    /// Writes empty values in one batch of a session. An abort, after which no attempt may apply the batch, is reported
+    /// as a refusal.
+    pub async fn put_all(&mut self, session: &pb::Session, keys: &[String]) -> Outcome {
+        let (session, wrong_node) = (Some(session.clone()), pb::WrongNode::Forward.into());
+        let header = self.header().map(|header| pb::RequestHeader { session, wrong_node, ..header });
+        let put = |key: &String| Operation::Put(pb::PutOperation { key: bytes(key), ..Default::default() });
+        let operations = keys.iter().map(|key| pb::WriteOperation { operation: Some(put(key)) }).collect();
+        let request = self.request(pb::BatchWriteRequest { header, operations, ..Default::default() });
+        self.send(|mut service| async move {
+            match service.batch_write(request).await {
+                Ok(response) => Ok(Outcome::Written { version: response.into_inner().commit_timestamp }),
+                Err(status) if matches!(ServiceError::from_status(&status), ServiceError::Yielded { .. }) => {
+                    Ok(Outcome::Refused { current: None })
+                }
+                Err(status) => Err(status),
+            }
+        })
+        .await
+    }
+
+    /// Writes a key, without a session.
     pub async fn put(&mut self, key: &str, value: &str) -> Outcome {
         let put = pb::PutRequest { header: self.header(), key: bytes(key), value: bytes(value), ..Default::default() };
         let request = self.request(put);

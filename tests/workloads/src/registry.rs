@@ -20,6 +20,8 @@ pub mod locks;
 pub mod ranges;
 mod reads;
 
+use std::time::Duration;
+
 use anyhow::Result;
 use futures::future::BoxFuture;
 
@@ -30,6 +32,9 @@ pub const SHARE: f64 = 0.3;
 
 /// The code paths that the simulation must take, by the names of their counters, one on a line.
 pub const SIMULATED_PATHS: &str = include_str!("../../../scripts/results/simulated_paths.txt");
+
+/// A node retries a call of its etcd port for less than this.
+const ETCD_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a workload to its end.
 pub type Run = fn(Context) -> BoxFuture<'static, Result<Judgement>>;
@@ -43,13 +48,19 @@ pub struct Workload {
     pub share: f64,
     /// Whether every storm with the mixed load runs it.
     pub in_storms: bool,
+    /// The longest time for which one of its writes is resent, if that exceeds the timeout of the environment's clients.
+    pub timeout: Duration,
     /// Its entry point.
     pub run: Run,
 }
 
 impl Workload {
     const fn new(name: &'static str, run: Run) -> Self {
-        Self { name, share: SHARE, in_storms: true, run }
+        Self { name, share: SHARE, in_storms: true, timeout: Duration::ZERO, run }
+    }
+
+    const fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     const fn not_in_storms(self) -> Self {
@@ -60,10 +71,12 @@ impl Workload {
 /// All shared workloads.
 pub const ALL: &[Workload] = &[
     Workload::new("deletes", |context| Box::pin(deletes::run(context))),
-    Workload::new("counters", |context| Box::pin(counters::run(context))),
-    Workload::new("ledger", |context| Box::pin(ledger::run(context))),
+    Workload::new("counters", |context| Box::pin(counters::run(context))).with_timeout(counters::TIMEOUT),
+    Workload::new("ledger", |context| Box::pin(ledger::run(context))).with_timeout(ledger::TIMEOUT),
     // The storm on data calls runs the same rounds, through the drivers of all clients.
-    Workload::new("ranges", |context| Box::pin(ranges::run(context))).not_in_storms(),
+    Workload::new("ranges", |context| Box::pin(ranges::run(context)))
+        .with_timeout(ranges::DELETE_TIMEOUT)
+        .not_in_storms(),
     // A shard with a pinned snapshot refuses a merge, and a storm attempts only a few merges.
     Workload::new("snapshots", |context| Box::pin(reads::snapshots(context))).not_in_storms(),
     Workload::new("stale_reads", |context| Box::pin(reads::stale(context))),
@@ -74,5 +87,7 @@ pub const ALL: &[Workload] = &[
     // The members may need a minute after the heal to catch up, which would lengthen the gate.
     Workload::new("consumers", |context| Box::pin(consumers::run(context))).not_in_storms(),
     // It has storms of its own, whose faults aim at its one shard.
-    Workload::new(etcd::NAME, |context| Box::pin(etcd::run(context, etcd::SIMULATED_LOAD))).not_in_storms(),
+    Workload::new(etcd::NAME, |context| Box::pin(etcd::run(context, etcd::SIMULATED_LOAD)))
+        .with_timeout(ETCD_CALL_TIMEOUT)
+        .not_in_storms(),
 ];

@@ -65,6 +65,8 @@ pub struct Context {
     pub uses_old_formats: bool,
     /// The number of bytes that encryption adds to each row of this database.
     pub encryption_bytes: usize,
+    /// How long responses are stored for retries. `None` stands for [`crate::round::REPLY_RETENTION_MS`].
+    pub reply_retention_ms: Option<u64>,
     /// The version that scripts see.
     pub redis_version: RedisVersion,
 }

@@ -22,7 +22,7 @@ use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 use kv_proto::pb::redis::v1::{self as pb, Job, Publication, ScanCost, Wait};
 use kv_resp::Reply;
 
-pub use self::deduplication::{is_job_batch_name, job_batch_name};
+pub use self::deduplication::{REPLY_RETENTION_MS, is_job_batch_name, job_batch_name};
 pub use self::reads::{CurrentRows, evaluate_reads};
 use crate::args::short_text;
 use crate::commands::{call, find};

@@ -19,10 +19,11 @@ use kv_node_state::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::LARGE_REDIS;
 use kv_proto::pb::redis::v1::Publication;
+use kv_raft::limits::Limit;
 use kv_raft::replica::Replica;
 use kv_redis::Frontend;
 use kv_redis::node::ShardQueueId;
-use kv_values::round::{Context, JobBatch, JobResponse, only_reads};
+use kv_values::round::{Context, JobBatch, JobResponse, REPLY_RETENTION_MS, only_reads};
 use kv_values::sweep::LinkedValues;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -129,6 +130,7 @@ impl Executor {
             redis_version: announced_version(self.shared()),
             uses_old_formats: self.shared().host.context().level() < LARGE_REDIS,
             encryption_bytes: if database.cipher.is_some() { ENCRYPTION_OVERHEAD_BYTES } else { 0 },
+            reply_retention_ms: Some(Limit::TimeoutMultipleMs.of(REPLY_RETENTION_MS)),
             ..Context::default()
         }
     }

@@ -34,6 +34,7 @@ use crate::data_engine::keys::ID_BYTES;
 use crate::data_engine::replica_state::Progress;
 use crate::data_engine::rows;
 use crate::data_engine::write_buffer::LatestRow;
+use crate::limits::Limit;
 
 /// How long changes stay buffered, memory permitting. It lets a watcher resume after a disconnect, also on another
 /// node.
@@ -387,13 +388,14 @@ impl ChangeBuffer {
         if !self.is_active() {
             return;
         }
+        let linger = Limit::ChangeLingerMs.of_duration(LINGER);
         let mut state = self.state.lock();
         while let Some(state) = state.as_mut()
-            && state.chunks.front().is_some_and(|oldest| oldest.made.elapsed() >= LINGER)
+            && state.chunks.front().is_some_and(|oldest| oldest.made.elapsed() >= linger)
         {
             state.forget_oldest();
         }
-        let is_left = |state: &BufferState| state.left.is_some_and(|left| left.elapsed() >= LINGER);
+        let is_left = |state: &BufferState| state.left.is_some_and(|left| left.elapsed() >= linger);
         if !self.is_followed() && state.as_ref().is_some_and(is_left) {
             self.is_active.store(false, Ordering::Relaxed);
             *state = None;

@@ -13,6 +13,7 @@ use kv_proto::timestamp::Timestamp;
 use crate::admin_command::{PinHolder, PinId};
 use crate::data_engine::DataEngine;
 use crate::data_engine::rows::PinnedSnapshotRow;
+use crate::limits::Limit;
 
 /// The maximum number of pins. Further pins are merged into the last, which then retains slightly more than requested.
 /// If their holders differ, neither holder can release the merged pin.
@@ -66,7 +67,7 @@ impl PinnedSnapshots {
         let at = since.map_or(commit, |since| since.min(commit));
         // A renewal replaces the pin that it extends.
         self.0.retain(|pin| since != Some(pin.at) || pin.until > until || pin.holder.id != holder.id);
-        let Some(last) = self.0.get_mut(PINS_MAX - 1) else {
+        let Some(last) = self.0.get_mut(Limit::Pins.of_count(PINS_MAX) - 1) else {
             self.0.push(Pin { at, until, holder });
             return;
         };

@@ -18,6 +18,7 @@ use crate::stalls::{Closure, STALL_MS_MAX, Sighting};
 
 const APPLY_POINTS: &[&str] = &["apply.write", "split.write"];
 const CATCH_UP_POINTS: &[&str] = &["host.step", "snapshot.accept"];
+const CATALOG_POINTS: &[&str] = &["catalog.write"];
 const MERGE_POINTS: &[&str] = &["merge.ceded"];
 
 const LAG_MS: Range<u64> = 4_000..STALL_MS_MAX;
@@ -62,6 +63,7 @@ impl Faults {
             | Reaction::StepClock
             | Reaction::StallCatchUp
             | Reaction::StallMerge
+            | Reaction::StallCatalog
             | Reaction::Deafen
             | Reaction::CrashPeer => 0,
             Reaction::Crash => self.rng.random_range(0..=2 * millis(self.world.plan.latency)),
@@ -84,6 +86,12 @@ impl Faults {
             Reaction::Lag => close(APPLY_POINTS, Some(machine), Some(shard), LAG_MS),
             Reaction::StallCatchUp => close(CATCH_UP_POINTS, Some(machine), None, LONG_OUTAGE_MS),
             Reaction::StallMerge => close(MERGE_POINTS, None, None, MERGE_STALL_MS),
+            Reaction::StallCatalog => {
+                let (machine, until) =
+                    (self.rng.random_range(0..self.world.plan.nodes), now + self.rng.random_range(LONG_OUTAGE_MS));
+                let closure = Closure { points: CATALOG_POINTS, machine: Some(machine), shard: None, until };
+                self.world.state.lock().stalls.close(closure);
+            }
             // Together with a skew, the step would exceed the permitted offset.
             Reaction::StepClock if !self.world.plan.skews_ms.is_empty() => {}
             Reaction::StepClock => {

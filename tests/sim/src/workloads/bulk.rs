@@ -36,7 +36,7 @@ const KEYS: Range<usize> = 30..90;
 const BATCH_KEYS: Range<usize> = 10..40;
 const VALUE_BYTES: usize = 100;
 /// Outlasts most faults, so that retried writes are judged.
-const LONG_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 /// The calls of a round that its scans check: the load, the deletion and the put.
 const ROUND_OPERATIONS: usize = 3;
 /// The most rounds after the heal, if the faults have prevented an ingestion or a tombstone. A round with small

@@ -18,6 +18,7 @@ use kv_checkers::statistics::Statistics;
 use kv_proto::levels::REDIS;
 use kv_workloads::context::{Context, Judgement};
 
+pub(super) use self::client::LONG_TIMEOUT;
 use self::client::{Client, Histories};
 use super::backup_operator::BackupOperator;
 use crate::plan::Plan;

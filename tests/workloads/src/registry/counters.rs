@@ -19,7 +19,7 @@ const PROCESSES: u64 = 2;
 /// Sorts after all other keys, so that splits of a range keyspace move it.
 pub const KEY: &str = "~counter";
 /// Outlasts most faults, because each unknown outcome could hide an increment that was applied twice.
-const TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) async fn run(context: Context) -> Result<Judgement> {
     let keyspace = context.any_keyspace()?;

@@ -20,7 +20,7 @@ use crate::context::{Context, Judgement, tolerate};
 
 const PROCESSES: u64 = 3;
 const ACCOUNTS: usize = 4;
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 const RECEIPTS_PER_READ: usize = 500;
 
 type Legs = [(usize, i64); 2];

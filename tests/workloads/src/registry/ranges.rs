@@ -24,7 +24,7 @@ const KEYS: usize = 8;
 /// From the start of the deletion to the concurrent write.
 const WRITE_DELAY_MS: std::ops::Range<u64> = 0..30;
 /// Outlasts most faults, so that retried deletions are judged.
-const DELETE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const DELETE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The calls of a round on one keyspace. kv-client implements them here, and the clients' drivers in kv-tests.
 pub trait RangeClient: Sync {

@@ -2,6 +2,8 @@
 //!
 //! Not here: linearizable and lease reads (the main load of storms and of the simulation).
 
+use std::time::Duration;
+
 use anyhow::Result;
 use kv_checkers::history::{Call, Mode};
 use rand::RngExt as _;
@@ -15,6 +17,8 @@ const KEYS: u32 = 6;
 const WRITER: u64 = 0;
 const READER: u64 = 1;
 const STALENESS_MS: std::ops::Range<u64> = 50..1_000;
+/// The lifetimes of snapshots. Most end during a run, and are still read afterwards.
+const KEEP_MS: std::ops::Range<u64> = 1_000..20_000;
 
 /// Reads at new snapshots, at earlier ones, and at the commit timestamps of earlier writes.
 pub(super) async fn snapshots(context: Context) -> Result<Judgement> {
@@ -26,7 +30,8 @@ pub(super) async fn snapshots(context: Context) -> Result<Judgement> {
         while context.pace(&mut rng).await {
             let at = match rng.random_range(0..4) {
                 0 => {
-                    snapshots.extend(client.keyspace.snapshot().await.map(|snapshot| snapshot.timestamp().0));
+                    let snapshot = client.keyspace.snapshot().keep(Duration::from_millis(rng.random_range(KEEP_MS)));
+                    snapshots.extend(snapshot.await.map(|snapshot| snapshot.timestamp().0));
                     snapshots.last().copied()
                 }
                 1 => client.recorder.with(|history| {

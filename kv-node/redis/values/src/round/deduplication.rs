@@ -19,7 +19,7 @@ use crate::limits::ROW_BYTES_MAX;
 use crate::rows::{Batch, Edit, Rows, Sort};
 
 /// How long responses are stored: longer than any attempt can be in flight, allowing for clock skew.
-const RETENTION_MS: u64 = 5 * TIMEOUT_MS_MAX as u64;
+pub const REPLY_RETENTION_MS: u64 = 5 * TIMEOUT_MS_MAX as u64;
 
 /// Returns the idempotency key of a job batch. `id` must be unique, and `slot` is the slot of one of the batch's keys.
 #[must_use]
@@ -83,7 +83,7 @@ pub(super) fn store(job_batch: &JobBatch, answers: &[(JobResponse, bool)], conte
         batch.edits.push(Edit {
             key: part(name, number),
             value: Some(value),
-            expires: Some(context.now + RETENTION_MS),
+            expires: Some(context.now + context.reply_retention_ms.unwrap_or(REPLY_RETENTION_MS)),
         });
         if is_last {
             return;

@@ -23,7 +23,7 @@ use crate::world::World;
 /// Outlasts an election, but leaves some outcomes unknown.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Outlasts a node's own retries, so that its claim that a command was not applied is judged.
-const LONG_TIMEOUT: Duration = Duration::from_secs(12);
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// All clients use the same register for this long, so that their commands conflict.
 const FOCUS_INTERVAL_NS: u64 = 1_000_000_000;
