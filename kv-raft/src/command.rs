@@ -8,6 +8,7 @@
 //!
 //! Not here: the effect of a command (`state_machine::decide`); the encoding of the enclosing log entry (`codec`).
 
+mod form;
 mod reply;
 mod sums;
 mod etcd;
@@ -21,6 +22,7 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 
 pub use self::etcd::{EarlierSizes, EtcdOperation, KeyRevisions};
+pub(crate) use self::form::{Class, Form};
 pub use self::reply::{Replies, Reply, Versioned};
 pub use self::sums::Sums;
 use crate::admin_command::{AdminCommand, PinId, bincode_config};
@@ -276,8 +278,8 @@ pub enum Operation<'a> {
     /// feature level [`kv_proto::levels::INGESTION`].
     Ingest,
     /// An [`Operation::Put`] whose value is encoded as its difference from the version that the key had before the
-    /// command. If the key has another version, the command gets [`Reply::Locked`] and leaves no trace. Not for steps of
-    /// cross-shard transactions. Requires feature level [`kv_proto::levels::PATCHES`].
+    /// command. If the key has another version, the command gets [`Reply::PatchOutdated`] and leaves no trace. Not for
+    /// steps of cross-shard transactions. Requires feature level [`kv_proto::levels::PATCHES`].
     Patch {
         /// Encoded key.
         key: &'a [u8],
@@ -393,16 +395,6 @@ impl<'a> Command<'a> {
         (then, Some(otherwise.get(1..).unwrap_or_default()))
     }
 
-    /// Returns the command's step in a cross-shard transaction, if any.
-    #[must_use]
-    pub fn step(&self) -> Option<Step<'a>> {
-        if let Some(Operation::Step(step) | Operation::StepOf(_, step)) = self.operations.first() {
-            Some(*step)
-        } else {
-            None
-        }
-    }
-
     /// Returns the attempt that the command's step names, if any.
     #[must_use]
     pub fn attempt(&self) -> Option<Attempt> {
@@ -422,11 +414,6 @@ impl<'a> Command<'a> {
             self.operations[..],
             [Operation::Assume(_), ..] | [Operation::Step(_) | Operation::StepOf(..), Operation::Assume(_), ..]
         )
-    }
-
-    /// Returns whether the command only resolves, queries or forgets an existing cross-shard transaction.
-    pub(crate) fn ends(&self) -> bool {
-        matches!(self.step(), Some(Step::Inquire | Step::Finish { .. } | Step::Forget))
     }
 
     /// Returns the size of the values that the command's patches yield.
@@ -460,7 +447,8 @@ pub struct EncodedCommand {
     bytes: Bytes,
     keys: usize,
     patched_bytes: usize,
-    is_alone: bool,
+    class: Class,
+    has_conditions: bool,
 }
 
 impl EncodedCommand {
@@ -472,13 +460,22 @@ impl EncodedCommand {
             bytes: Bytes::from(bytes),
             keys: command.conditions.len() + command.operations.len(),
             patched_bytes: command.patched_bytes(),
-            is_alone: command.large_deletion_bytes().is_some(),
+            class: command.class(),
+            has_conditions: !command.conditions.is_empty(),
         }
     }
 
     /// Returns whether the command needs a log entry of its own.
     pub(crate) fn is_alone(&self) -> bool {
-        self.is_alone
+        self.class == Class::LargeEtcdDeletion
+    }
+
+    pub(crate) fn class(&self) -> Class {
+        self.class
+    }
+
+    pub(crate) fn has_conditions(&self) -> bool {
+        self.has_conditions
     }
 
     /// Returns the number of conditions and operations, which approximates the number of keys.

@@ -32,7 +32,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, RaftLogReader};
 
-use crate::command::{CommandBatch, EtcdOperation, Operation};
+use crate::command::{CommandBatch, EtcdOperation};
 use crate::data_engine::{DataEngine, DataError, ReplicaRecord};
 use crate::log_store::{LogEngine, LogError, LogStore};
 use crate::transaction::{Step, UnresolvedTransaction, decode_participants};
@@ -157,9 +157,7 @@ async fn unfinished(
         for command in &commands {
             let Some((step, tag)) = command.step().zip(command.session) else { continue };
             let id = tag.transaction();
-            let is_snapshot =
-                command.operations.iter().any(|operation| matches!(operation, Operation::PinSnapshot { .. }));
-            if is_snapshot {
+            if command.pins_snapshot() {
                 continue;
             }
             if let Step::Prepare { participants, began, .. } = step {
@@ -254,6 +252,7 @@ mod tests {
     use openraft::{Config, OptionalSend, Raft, SnapshotPolicy};
 
     use super::*;
+    use crate::command::Operation;
     use crate::command::{Command, CommandBatch, EncodedCommand, SessionTag};
     use crate::data_engine::{DataOptions, NewReplica};
     use crate::log_store::tests::conformance::Memory;

@@ -111,6 +111,7 @@ async fn propose(replica: &Replica, base: &Records, change: &Change) -> Result<u
         | Reply::Otherwise { .. }
         | Reply::Counted { .. }
         | Reply::Locked
+        | Reply::PatchOutdated
         | Reply::Prepared(_)
         | Reply::PreparedAdds(..)
         | Reply::AddRefused

@@ -484,7 +484,8 @@ pub fn response(
             Err(internal("a plain write received the reply to an increment or an add", Outcome::Unknown))
         }
         Reply::SessionsFull => Err(overloaded("the shard's table of sessions")),
-        Reply::Locked => Err(errors::locked(shard)),
+        // After either reply, the leader proposes the command again with whole values.
+        Reply::Locked | Reply::PatchOutdated => Err(errors::locked(shard)),
         Reply::Prepared(prepared) => {
             write.transaction_reply(header, TransactionReply::Prepared(prepared)).ok_or_else(no_step)
         }

@@ -94,16 +94,6 @@ impl EtcdOperation<'_> {
     }
 }
 
-impl Command<'_> {
-    /// Returns the disk space that the command needs, if it is a large deletion.
-    pub(crate) fn large_deletion_bytes(&self) -> Option<u64> {
-        let [Operation::Etcd(EtcdOperation::LargeDeletion { disk_bytes, .. })] = self.operations[..] else {
-            return None;
-        };
-        Some(disk_bytes)
-    }
-}
-
 impl EncodedCommand {
     /// Encodes a validated call. A call without a kind only raises the revisions.
     #[must_use]

@@ -77,9 +77,10 @@ pub enum Reply {
     SessionStale,
     /// The shard's session table is full of recently active clients. Nothing was applied.
     SessionsFull,
-    /// A cross-shard transaction has locked a key that the command uses, or another write has replaced the base of a
-    /// patch. Nothing was applied or recorded in the session.
+    /// A cross-shard transaction has locked a key that the command uses. Nothing was applied or recorded in the session.
     Locked,
+    /// Another write has replaced the base of an [`Operation::Patch`]. Nothing was applied or recorded in the session.
+    PatchOutdated,
     /// This shard has prepared its part of the transaction, which commits if all participants prepare.
     Prepared(Prepared),
     /// Like [`Reply::Prepared`], with the values that the part's adds will store.
@@ -115,6 +116,7 @@ impl Reply {
             | Self::SessionStale
             | Self::SessionsFull
             | Self::Locked
+            | Self::PatchOutdated
             | Self::Prepared(_)
             | Self::PreparedAdds(..)
             | Self::AddRefused

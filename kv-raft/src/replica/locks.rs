@@ -80,7 +80,7 @@ impl Replica {
         let own = command.session.map(|tag| tag.transaction());
         let mut holders = self.locks.holders(accesses(command), ranges(command));
         holders.retain(|holder| Some(holder.id) != own);
-        let prepared = own.filter(|_| !command.ends()).and_then(|own| self.locks.prepared(own));
+        let prepared = own.filter(|_| !command.class().ends_transaction()).and_then(|own| self.locks.prepared(own));
         holders.extend(prepared.filter(|prepared| Some(prepared.attempt) != attempt_of_prepare(command)));
         holders
     }

@@ -30,10 +30,9 @@ use super::completions::{Caller, Callers, ProposeResult, ProposeResults, ResultS
 use super::proposal_queue::{LARGE_BYTES, Queue, QueuedCommand};
 use super::slow_replies::Retry;
 use super::{ProposeError, Replica};
-use crate::command::{Command, EncodedCommand, Reply};
+use crate::command::{Class, EncodedCommand, Reply};
 use crate::grouping::Grouping;
 use crate::metrics::Stage;
-use crate::transaction::Step;
 
 /// The queue of one replica.
 #[derive(Default)]
@@ -186,8 +185,7 @@ impl Replica {
         slot: ResultSlot<'_>,
         max_wait: Duration,
     ) -> Result<(), ProposeError> {
-        let is_held = !max_wait.is_zero()
-            && Command::decode(command.as_bytes()).is_ok_and(|command| command.step() == Some(Step::Forget));
+        let is_held = !max_wait.is_zero() && command.class() == Class::Forget;
         if max_wait.is_zero() || (self.locks.has_waiting() && !is_held) {
             return self.propose_into(command, deadline, slot);
         }
@@ -262,8 +260,7 @@ impl Replica {
             return Err(ProposeError::NoQuorum);
         }
         // The end of a transaction releases locks, so refusing it would prolong an overload.
-        let ends_transaction = || Command::decode(command.as_bytes()).is_ok_and(|command| command.ends());
-        if queue.is_full() || (queue.is_too_long_for(deadline, since) && !ends_transaction()) {
+        if queue.is_full() || (queue.is_too_long_for(deadline, since) && !command.class().ends_transaction()) {
             return Err(self.count_overload(ProposeError::Overloaded { queue: "the shard's queue of proposals" }));
         }
         let is_first = queue.push(QueuedCommand { command, caller: caller(), since, held_until });
@@ -353,9 +350,7 @@ impl Replica {
             let oldest = taken.first().map_or(now, |waiting| waiting.since);
             for waiting in taken {
                 self.context.metrics.observe_duration(Stage::Queue, now.saturating_duration_since(waiting.since));
-                let has_conditions =
-                    || Command::decode(waiting.command.as_bytes()).is_ok_and(|command| !command.conditions.is_empty());
-                if waiting.caller.is_backlogged() && has_conditions() {
+                if waiting.caller.is_backlogged() && waiting.command.has_conditions() {
                     let error = ProposeError::Overloaded { queue: "the stream's buffer of unsent values" };
                     waiting.caller.answer(Err(self.count_overload(error)));
                     continue;

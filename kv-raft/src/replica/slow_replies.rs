@@ -20,7 +20,7 @@ use kv_proto::ids::ShardId;
 use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
 
-use crate::command::{Command, EncodedCommand, Operation, Reply};
+use crate::command::{Class, Command, EncodedCommand, Operation, Reply};
 use crate::transaction::{Step, TransactionId};
 
 /// An entry is slow if a command in it has waited this long. No reasonable attempt timeout is shorter.
@@ -126,15 +126,14 @@ impl SlowReplies {
             *kept = Kept::default();
             self.retry_bytes_min.store(usize::MAX, Ordering::Release);
         }
-        let decoded = || Command::decode(command.as_bytes()).ok();
         match kept.replies.get(&(shard, session.transaction()))? {
-            KeptReply::Applied(reply) => decoded()?.step().is_none().then(|| Retry::Reply(reply.clone())),
+            KeptReply::Applied(reply) => (!command.class().is_step()).then(|| Retry::Reply(reply.clone())),
             KeptReply::Refused { reply, command: refused } => {
                 (refused == command.without_session()).then(|| Retry::Reply(reply.clone()))
             }
             &KeptReply::Prepared { digest } => {
                 drop(kept);
-                let prepare = decoded()?;
+                let prepare = Command::decode(command.as_bytes()).ok()?;
                 let operations = vec![Operation::step(prepare.attempt(), Step::Inquire)];
                 let inquiry = Command { session: Some(session), conditions: Vec::new(), operations };
                 (prepare_digest(prepare)? == digest).then(|| Retry::Instead(EncodedCommand::new(&inquiry)))
@@ -169,19 +168,18 @@ impl KeptReply {
     /// Returns `None` unless the reply is final. The steps of a transaction share a sequence number, and the leader
     /// repeats a refused increment. A digest is worth its cost only after a slow entry.
     fn of(encoded: &EncodedCommand, reply: &Reply, is_slow: bool) -> Option<Self> {
-        let command = Command::decode(encoded.as_bytes()).ok()?;
-        if command.step().is_some() {
+        if encoded.class().is_step() {
             let is_kept = matches!(reply, Reply::Prepared(_) | Reply::PreparedAdds(..))
                 && is_slow
                 && encoded.bytes() >= LARGE_COMMAND_BYTES;
-            return Some(command).filter(|_| is_kept).and_then(prepare_digest).map(|digest| Self::Prepared { digest });
+            let prepare = is_kept.then(|| Command::decode(encoded.as_bytes()).ok())??;
+            return prepare_digest(prepare).map(|digest| Self::Prepared { digest });
         }
-        let is_increment = matches!(command.operations.first(), Some(Operation::SetCounter { .. }));
         match reply {
             Reply::Written { .. } | Reply::Otherwise { .. } | Reply::Counted { .. } | Reply::Added { .. } => {
                 Some(Self::Applied(reply.clone()))
             }
-            Reply::Refused { .. } if !is_increment => {
+            Reply::Refused { .. } if encoded.class() != Class::Counter => {
                 let command = encoded.as_bytes().slice_ref(encoded.without_session());
                 Some(Self::Refused { reply: reply.clone(), command })
             }
@@ -189,6 +187,7 @@ impl KeptReply {
             | Reply::SessionStale
             | Reply::SessionsFull
             | Reply::Locked
+            | Reply::PatchOutdated
             | Reply::Prepared(_)
             | Reply::PreparedAdds(..)
             | Reply::AddRefused

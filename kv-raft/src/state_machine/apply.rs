@@ -22,7 +22,7 @@ use super::session::Sessions;
 use super::transactions::Transactions;
 use crate::admin_command::AdminCommand;
 use crate::blocking::off_async_threads;
-use crate::command::{Command, EtcdOperation, Expected, LEASED, Operation, Replies, Reply};
+use crate::command::{Command, EtcdOperation, Expected, Form, LEASED, Operation, Replies, Reply};
 use crate::data_engine::{
     ChunkChanges, ChunkValues, DataEngine, DataError, DeletedRange, EtcdShard, LocalReplicaState, Progress, RowKind,
     Store, Table, TransactionRecord, keys, rows,
@@ -163,7 +163,7 @@ fn ends_lease(command: &Command<'_>) -> bool {
 }
 
 fn is_bulk_load(command: &Command<'_>) -> bool {
-    matches!(command.operations.first(), Some(Operation::Ingest))
+    command.form() == Form::BulkLoad
 }
 
 fn finished_transaction(command: &Command<'_>) -> Option<TransactionId> {

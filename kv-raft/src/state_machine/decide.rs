@@ -26,7 +26,7 @@ use super::transactions::Transactions;
 use super::{counter, steps};
 use crate::admin_command::{PinHolder, PinId};
 use crate::command::{
-    Command, Condition, Expected, Expiry, FINGERPRINT_BYTES, KeyRevisions, LEASED, Lifetime, NO_OWNER, Operation,
+    Command, Condition, Expected, Expiry, FINGERPRINT_BYTES, Form, KeyRevisions, LEASED, Lifetime, NO_OWNER, Operation,
     Reply, SessionTag, encrypted_fingerprint,
 };
 use crate::data_engine::rows::VersionHeader;
@@ -108,12 +108,19 @@ pub(crate) fn decide<'a, V: View>(
     commit: Timestamp,
     command: &Command<'a>,
 ) -> Result<Decision<'a>, V::Error> {
-    if let Some(step) = command.step() {
-        return steps::decide(view, commit, command, step);
+    match command.form() {
+        Form::Step(step) => steps::decide(view, commit, command, step),
+        Form::Counter { value } => counter::decide(view, commit, command, value),
+        // `range_deletion` and `etcd` have turned the last three into deletions and puts, if they change anything.
+        Form::Write
+        | Form::BulkLoad
+        | Form::RangeDeletion { .. }
+        | Form::EtcdCall { .. }
+        | Form::LargeEtcdDeletion { .. } => decide_write(view, commit, command),
     }
-    if let [Operation::SetCounter { value, .. }] = command.operations.as_slice() {
-        return counter::decide(view, commit, command, *value);
-    }
+}
+
+fn decide_write<'a, V: View>(view: &V, commit: Timestamp, command: &Command<'a>) -> Result<Decision<'a>, V::Error> {
     let settle = |outcome| command.session.map(|tag| Edit::Settle { tag, outcome });
     let unchanged = |reply, outcome| Decision { reply, edits: settle(outcome).into_iter().collect() };
     if let Some(reply) = command.session.and_then(|tag| steps::other_attempt(view, tag)) {
@@ -153,8 +160,8 @@ pub(crate) fn decide<'a, V: View>(
         return Ok(unchanged(Reply::Aborted, None));
     }
     if command.operations.iter().any(|operation| matches!(operation, Operation::Patch { .. })) {
-        // Another write has replaced the base of a patch. The leader repeats the command with whole values.
-        return Ok(Decision { reply: Reply::Locked, edits: Vec::new() });
+        // `patches` has turned them into puts, unless another write has replaced a base.
+        return Ok(Decision { reply: Reply::PatchOutdated, edits: Vec::new() });
     }
     let (mut edits, deleted) = operate(view, commit, if is_refused { otherwise.unwrap_or_default() } else { then })?;
     edits.extend(snapshot_pin(command));

@@ -22,7 +22,7 @@ use super::decide::View as _;
 use super::etcd::DecodedCall;
 use super::history::COLLECTED_BYTES_MAX;
 use super::overlay::Overlay;
-use crate::command::{Command, EtcdOperation, Expected, LEASED, Operation};
+use crate::command::{Command, Expected, Form, LEASED, Operation};
 use crate::data_engine::rows::damaged;
 use crate::data_engine::{BLOB_BYTES_MIN, DataError, EtcdShard};
 use crate::transaction::{Step, TransactionId};
@@ -63,21 +63,27 @@ impl<'c, 's> Footprint<'c, 's> {
         command: &'c Command<'a>,
         decoded: &mut Vec<DecodedCall<'a>>,
     ) -> Result<usize, DataError> {
-        if let [Operation::Etcd(EtcdOperation::Call { encoded, is_small, .. })] = command.operations[..] {
-            let call = Call::decode(encoded).map_err(|_| damaged("etcd call"))?;
-            let bytes = match &call.kind {
-                Some(Kind::Txn(txn)) => self.etcd_txn(txn)?,
-                Some(Kind::Revoke(_)) => self.replaced_unknown(),
-                _ => 0,
-            };
-            if is_small && decoded.len() < DECODED_CALLS_MAX {
-                decoded.push(DecodedCall { encoded, call });
+        match command.form() {
+            Form::EtcdCall { encoded, is_small } => {
+                let call = Call::decode(encoded).map_err(|_| damaged("etcd call"))?;
+                let bytes = match &call.kind {
+                    Some(Kind::Txn(txn)) => self.etcd_txn(txn)?,
+                    Some(Kind::Revoke(_)) => self.replaced_unknown(),
+                    _ => 0,
+                };
+                if is_small && decoded.len() < DECODED_CALLS_MAX {
+                    decoded.push(DecodedCall { encoded, call });
+                }
+                Ok(bytes)
             }
-            return Ok(bytes);
+            Form::LargeEtcdDeletion { .. } => Ok(LARGE_DELETION_BYTES),
+            Form::Write | Form::BulkLoad | Form::Counter { .. } | Form::RangeDeletion { .. } | Form::Step(_) => {
+                self.add_write_or_step(command)
+            }
         }
-        if command.large_deletion_bytes().is_some() {
-            return Ok(LARGE_DELETION_BYTES);
-        }
+    }
+
+    fn add_write_or_step(&mut self, command: &'c Command<'_>) -> Result<usize, DataError> {
         let mut bytes = 0;
         for condition in command.conditions.iter().chain(command.assumptions()) {
             if matches!(condition.expected, Expected::Value(_) | Expected::EncryptedAs(_)) {
@@ -85,7 +91,7 @@ impl<'c, 's> Footprint<'c, 's> {
                 bytes = bytes.max(self.state.large_value_bytes(condition.key)?);
             }
         }
-        self.copies_old_values |= command.operations.iter().any(|one| matches!(one, Operation::PinSnapshot { .. }));
+        self.copies_old_values |= command.pins_snapshot();
         let id = command.session.map(|tag| tag.transaction());
         match command.step() {
             None => bytes += self.operations(&command.operations)?,

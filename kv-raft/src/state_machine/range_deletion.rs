@@ -15,7 +15,7 @@ use typed_arena::Arena;
 
 use super::decide::View as _;
 use super::overlay::Overlay;
-use crate::command::{Command, Operation};
+use crate::command::{Command, Form, Operation};
 use crate::data_engine::{Access, Areas, DataError, keys};
 
 /// One command deletes keys until it has reached any of these limits. They bound its time and its memory.
@@ -51,7 +51,7 @@ impl<'a> RangeDeletion<'a> {
         commit: Timestamp,
         arena: &'a Arena<Bytes>,
     ) -> Result<Option<Self>, DataError> {
-        let [Operation::DeleteRange { start, end }] = command.operations[..] else { return Ok(None) };
+        let Form::RangeDeletion { start, end } = command.form() else { return Ok(None) };
         let start = Bytes::copy_from_slice(start);
         let is_pinned = overlay.pins_mut().first(commit).is_some();
         let value_bytes_max = if is_pinned { COPIED_BYTES_MAX } else { VALUE_BYTES_MAX };

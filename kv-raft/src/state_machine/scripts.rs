@@ -262,6 +262,7 @@ impl Model {
             Reply::SessionStale => writeln!(out, "session is stale"),
             Reply::SessionsFull => writeln!(out, "sessions are full"),
             Reply::Locked => writeln!(out, "locked"),
+            Reply::PatchOutdated => writeln!(out, "patch outdated"),
             Reply::Prepared(Prepared { commit, otherwise: false, deleted, .. }) => {
                 writeln!(out, "prepared at {}, {deleted} deleted", stamp(commit))
             }

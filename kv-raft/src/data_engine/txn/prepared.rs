@@ -162,7 +162,7 @@ impl TransactionRecord {
                 }
                 let ranges = ranges(&command).collect();
                 let mut transaction = UnresolvedTransaction::new(id, self.attempt(), participants, began);
-                transaction.is_snapshot = pins_snapshot(&command);
+                transaction.is_snapshot = command.pins_snapshot();
                 Ok(Locked { transaction, commit: prepared.commit, keys, ranges, bytes, finish_queued })
             }
         }
@@ -215,9 +215,5 @@ pub(crate) fn ranges(command: &Command<'_>) -> impl Iterator<Item = KeyRange> {
         | Expected::Exists(_)
         | Expected::OwnedBy { .. } => None,
     });
-    asked.chain(pins_snapshot(command).then(KeyRange::all))
-}
-
-fn pins_snapshot(command: &Command<'_>) -> bool {
-    command.operations.iter().any(|operation| matches!(operation, Operation::PinSnapshot { .. }))
+    asked.chain(command.pins_snapshot().then(KeyRange::all))
 }

@@ -65,7 +65,7 @@ async fn a_patch_that_does_not_fit_changes_nothing_and_its_retry_is_applied_once
     let stored = |key: &[u8]| engine.view(SHARD).unwrap().get(key).unwrap().map(|row| row.value.to_vec());
     let of_missing_key = Operation::Patch { key: b"x", base: Timestamp(2), value_bytes: VALUE_BYTES, delta: &delta };
     for (index, unfit) in (3..).zip([patch(1, &delta), patch(2, &delta[1..]), of_missing_key]) {
-        assert_eq!(reply(index, unfit), Reply::Locked);
+        assert_eq!(reply(index, unfit), Reply::PatchOutdated);
         assert_eq!([stored(b"head"), stored(KEY)], [None, Some(value(2))]);
     }
     for index in [6, 7] {
