@@ -62,6 +62,7 @@ pub use self::policy::RequestUsage;
 use self::proposal::{check_write, propose, response};
 use self::queries::QueryOrigin;
 use self::redis_deadlines::RedisDeadlines;
+pub use self::txn::protocol;
 use self::txn::resolve::Coordinator;
 use self::txn::wait::Waiter;
 use crate::requests::lease_access::LeaseCheck;

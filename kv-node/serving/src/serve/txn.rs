@@ -8,6 +8,7 @@ mod heartbeats;
 pub(super) mod coordinator;
 pub(super) mod resolve;
 pub(super) mod wait;
+pub mod protocol;
 mod recovery;
 mod bounds;
 mod reference;

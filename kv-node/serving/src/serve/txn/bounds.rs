@@ -6,7 +6,7 @@
 //!
 //! Invariants: a bound is reported only if the other participants with conditions still held their locks after all votes.
 //!
-//! Not here: combining the votes (`requests::parts`); sending the steps (`coordinator`).
+//! Not here: combining the votes (`requests::parts`); sending the steps (`protocol`).
 
 use futures::future::join_all;
 use kv_proto::errors::ServiceError;

@@ -7,14 +7,15 @@
 //! participant never will.
 //!
 //! Not here: the protocol's correctness argument (`kv_raft::transaction`); dividing a batch (`requests::parts`);
-//! admission control (`contention::coordinator_queue`); the second phase (`resolve`).
+//! admission control (`contention::coordinator_queue`); the decision after the votes (`protocol`); the second phase
+//! (`resolve`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
 use kv_node_state::contention::coordinator_queue::{Contended, CoordinatorTicket, Priority};
-use kv_node_state::errors::{cause, deadline as late, internal, no_time, outcome_unknown, range_changed, yielded};
+use kv_node_state::errors::{cause, deadline as late, internal, no_time, range_changed, yielded};
 use kv_node_state::router::Space;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
@@ -23,7 +24,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{
     BatchWriteResponse, ParticipateRequest, ParticipateResponse, RequestHeader, ResponseHeader, TakeSnapshotResponse,
-    TransactResponse, TransactionState, TransactionStep,
+    TransactResponse, TransactionStep,
 };
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Sums;
@@ -31,10 +32,9 @@ use kv_raft::failpoint;
 use kv_raft::transaction::{Attempt, encode_participants};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::bounds::confirmed_verdict;
+use super::protocol::{self, Participants as _, Resolution};
 use super::reference::TransactionRef;
-use super::resolve::Resolution;
-use crate::requests::parts::{TransactionPart, Verdict, combine_snapshot_votes, parts, parts_of_snapshot, response};
+use crate::requests::parts::{TransactionPart, Verdict, parts, parts_of_snapshot, response};
 use crate::requests::{self, counters};
 use crate::serve::{RouteStep, Server};
 
@@ -113,19 +113,10 @@ impl Server {
         let parts = parts(request, &routing, &space)?;
         let cipher = if counters::has_adds(request) { self.shared.cipher(space.id.0)? } else { None };
         let _ticket = self.admit_transaction(header, &space, &parts, deadline).await?;
-        let PrepareOutcome { mut verdict, transaction, began, seen, sums } =
+        let PrepareOutcome { verdict, transaction, began, seen, sums } =
             Box::pin(self.try_to_commit(header, &parts, deadline)).await?;
-        let mut succeeded = false;
-        if let Verdict::Committed { commit, .. } = &verdict {
-            succeeded = !commit.otherwise;
-            self.spawn_resolution(transaction.clone(), Resolution::Commit(*commit));
-        } else if let Verdict::PartlyForgotten(commit) = verdict {
-            self.spawn_resolution(transaction.clone(), Resolution::Query);
-            if !parts.iter().any(|(_, part)| part.has_results()) {
-                succeeded = !commit.otherwise;
-                verdict = Verdict::Committed { commit, deleted: 0 };
-            }
-        }
+        let verdict = protocol::start_commit(self, &transaction, &parts, verdict);
+        let succeeded = matches!(verdict, Verdict::Committed { commit, .. } if !commit.otherwise);
         let answered_by = self.header_of(&transaction, seen);
         if let Verdict::AddRefused(add) = verdict {
             return counters::refusal(request, answered_by, add);
@@ -275,37 +266,11 @@ impl Server {
         let answers = join_all(prepares).await;
         after_all_votes();
         kv_raft::stall_point!("transact.prepared");
-        let missing: Vec<ShardId> =
-            parts.iter().zip(&answers).filter(|(_, answer)| answer.is_err()).map(|((shard, _), _)| *shard).collect();
         let reported = answers.iter().flatten().filter_map(|answer| answer.header.as_ref());
         let seen = reported.map(|header| header.timestamp).max().unwrap_or(0);
-        let has_committed = answers.iter().flatten().any(|answer| answer.state() == TransactionState::Committed);
         let with_sums = answers.iter().flatten().filter(|answer| !answer.sums.is_empty());
         let sums = with_sums.fold(Sums::default(), |all, answer| all.union(&Sums(answer.sums.clone())));
-        let is_snapshot = parts.iter().any(|(_, part)| part.keep_ms > 0);
-        let inquire = |shard| self.participate(transaction.step(shard, TransactionStep::Inquire), deadline);
-        let mut verdict = if is_snapshot {
-            combine_snapshot_votes(answers)
-        } else {
-            confirmed_verdict(parts, answers, inquire).await
-        };
-        if let Verdict::Undecided { error, prepared: true } = verdict {
-            verdict = if has_committed {
-                // An earlier attempt committed, so never abort, even if the primary shard was merged away since.
-                undecided(error, &missing, deadline)
-            } else {
-                self.try_abort(&transaction, &missing, error, began, deadline).await
-            };
-        }
-        if matches!(verdict, Verdict::Refused { .. } | Verdict::AddRefused(_) | Verdict::Aborted) {
-            // An abort without a name could hit a part of an earlier attempt whose commit only the primary remembers.
-            let is_primary_missing = missing.first() == transaction.participants.first();
-            let needs_primary = attempt.is_none() && is_primary_missing && !is_snapshot;
-            self.spawn_resolution(
-                transaction.clone(),
-                if needs_primary { Resolution::Query } else { Resolution::Abort },
-            );
-        }
+        let verdict = protocol::decide(self, &transaction, parts, answers, began, deadline).await;
         self.metrics.transactions.get_or_create(&[("outcome", verdict.label())]).inc();
         // Recovery resolves an undecided transaction, unless the client resends it first.
         let committed = if let Verdict::Committed { commit, .. } = &verdict { commit.at.0 } else { 0 };
@@ -327,46 +292,6 @@ impl Server {
         Ok(answer)
     }
 
-    /// Tries to abort a transaction whose `missing` participants failed to prepare. That succeeds if one of them
-    /// confirms that it never will. Otherwise the transaction may still commit.
-    async fn try_abort(
-        &self,
-        transaction: &TransactionRef,
-        missing: &[ShardId],
-        error: ServiceError,
-        began: Timestamp,
-        deadline: Instant,
-    ) -> Verdict {
-        let ask = |shard: &ShardId| self.participate(transaction.step(*shard, TransactionStep::Inquire), deadline);
-        let responses = join_all(missing.iter().map(ask)).await;
-        let says = |state| responses.iter().flatten().any(|answer| answer.state() == state);
-        // A shard that was merged away never prepares. It may have finished earlier, but then the primary shard has
-        // committed.
-        let is_dropped =
-            says(TransactionState::Forgotten) && self.abort_at_primary(transaction, missing, deadline).await;
-        if is_dropped || says(TransactionState::Aborted) {
-            self.spawn_resolution(transaction.clone(), Resolution::Abort);
-            return Verdict::Undecided { error: abort_error(error, began), prepared: false };
-        }
-        undecided(error, missing, deadline)
-    }
-
-    /// Aborts a partly prepared transaction at its primary shard, unless it has committed. Returns whether the abort is
-    /// certain.
-    async fn abort_at_primary(&self, transaction: &TransactionRef, missing: &[ShardId], deadline: Instant) -> bool {
-        let Some(primary) = transaction.participants.first() else { return false };
-        let Ok(answer) = self.send_with_retries(transaction.step(*primary, TransactionStep::Finish)).await else {
-            return false;
-        };
-        let mut states = Vec::new();
-        if answer.state() == TransactionState::Forgotten {
-            let ask = |shard: &ShardId| self.participate(transaction.step(*shard, TransactionStep::Inquire), deadline);
-            let prepared = transaction.participants.iter().filter(|shard| !missing.contains(shard));
-            states.extend(join_all(prepared.map(ask)).await.iter().flatten().map(ParticipateResponse::state));
-        }
-        is_aborted(answer.state(), &states)
-    }
-
     /// Sends a step to a participant's leader. A shard that was merged away counts as `Forgotten`, because it held no
     /// part of the transaction at the merge.
     pub(super) async fn participate(
@@ -378,21 +303,8 @@ impl Server {
     }
 
     async fn send_step(&self, request: Request, deadline: Instant) -> Result<ParticipateResponse, ServiceError> {
-        match self.execute_at_shard(&request, deadline).await {
-            Ok(Response::Participate(answer)) => Ok(answer),
-            Ok(_) => Err(internal("a participant returned a response of another kind", Outcome::Unknown)),
-            Err(ServiceError::ShardNotFound { shard }) if self.shared.view.load().is_gone(shard) => {
-                let Request::Participate(part) = &request else { return Err(range_changed()) };
-                if part.step() == TransactionStep::Prepare {
-                    return Err(range_changed());
-                }
-                Ok(ParticipateResponse { state: TransactionState::Forgotten.into(), ..Default::default() })
-            }
-            // The shard was split between keys of the same part, or the catalogs still differ. The client named no
-            // shard.
-            Err(ServiceError::CrossShard { .. } | ServiceError::ShardNotFound { .. }) => Err(range_changed()),
-            Err(error) => Err(error),
-        }
+        let result = self.execute_at_shard(&request, deadline).await;
+        protocol::vote(&request, result, |shard| self.shared.view.load().is_gone(shard))
     }
 
     /// Sends a step to the shard that it names. Nodes learn of a merge or split at different times, so
@@ -420,64 +332,4 @@ pub(super) fn after_one_vote() {
 /// The failpoint at the end of the prepare phase, for ordinary and staged transactions.
 pub(super) fn after_all_votes() {
     failpoint!("transact.prepared");
-}
-
-/// Returns whether a transaction can never commit, given the primary shard's state and the later states of participants
-/// that had prepared.
-///
-/// `Forgotten` at the primary proves nothing by itself: recovery may have committed the transaction in the meantime,
-/// and a merge may have removed the primary. But a primary forgets a commit only after all participants have applied
-/// it.
-fn is_aborted(primary: TransactionState, others: &[TransactionState]) -> bool {
-    let is_unapplied =
-        |state: &TransactionState| matches!(state, TransactionState::Prepared | TransactionState::Aborted);
-    primary == TransactionState::Aborted || primary == TransactionState::Forgotten && others.iter().any(is_unapplied)
-}
-
-/// The verdict on a transaction that may have committed, while the `missing` participants have not answered.
-fn undecided(error: ServiceError, missing: &[ShardId], deadline: Instant) -> Verdict {
-    let error = match missing.first() {
-        _ if error.outcome() == Outcome::Unknown => error,
-        Some(shard) if Instant::now() < deadline => outcome_unknown(*shard),
-        Some(_) | None => late("propose", Outcome::Unknown),
-    };
-    Verdict::Undecided { error, prepared: true }
-}
-
-/// Converts a participant's error, whose outcome may be unknown, into the error of a transaction that is certainly
-/// aborted.
-pub(super) fn abort_error(error: ServiceError, began: Timestamp) -> ServiceError {
-    if let ServiceError::DeadlineExceeded { stage, .. } = error {
-        return ServiceError::DeadlineExceeded { stage, outcome: Outcome::NotApplied };
-    }
-    // The participants remember the sequence as refused, so the client needs a new one.
-    let was_reshaped = matches!(error, ServiceError::StaleRoute { .. } | ServiceError::NotReady { .. });
-    if error.outcome() == Outcome::NotApplied && !was_reshaped { error } else { yielded(began) }
-}
-
-#[cfg(test)]
-mod tests {
-    use kv_node_base::refusals::not_ready;
-
-    use super::*;
-
-    #[test]
-    fn a_transaction_that_a_merge_aborted_is_repeated_under_a_new_sequence() {
-        let began = Timestamp(7);
-        assert_eq!(abort_error(range_changed(), began), yielded(began));
-        let merging = not_ready("shard 3 is being merged with another one", std::time::Duration::ZERO);
-        assert_eq!(abort_error(merging, began), yielded(began));
-        let no_leader = ServiceError::NoLeader { shard: ShardId(3), retry_after: STALE_ROUTE_BACKOFF };
-        assert_eq!(abort_error(no_leader.clone(), began), no_leader);
-    }
-
-    #[test]
-    fn a_home_that_was_merged_away_does_not_prove_an_abort() {
-        use TransactionState::{Aborted, Committed, Forgotten, Prepared};
-        for others in [&[][..], &[Committed], &[Forgotten], &[Forgotten, Committed]] {
-            assert!(!is_aborted(Forgotten, others), "{others:?}");
-        }
-        assert!(is_aborted(Forgotten, &[Prepared]) && is_aborted(Forgotten, &[Forgotten, Aborted]));
-        assert!(is_aborted(Aborted, &[]) && !is_aborted(Committed, &[Prepared]));
-    }
 }

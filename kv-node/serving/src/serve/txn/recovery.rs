@@ -3,7 +3,7 @@
 //! Invariants: no part is aborted while the primary shard may hold a commit for it, because another participant may
 //! have applied its part and forgotten it; a part that was prepared after the commit is never applied.
 //!
-//! Not here: sending the steps (`resolve`); the votes on a prepare (`requests::parts`).
+//! Not here: sending the steps (`protocol`); the votes on a prepare (`requests::parts`).
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{ParticipateResponse, TransactionState};
@@ -13,7 +13,7 @@ use crate::requests::parts::{Verdict, combine_votes};
 
 /// The steps that resolve a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Recovery {
+pub enum Recovery {
     /// Aborts all parts at once. The primary shard has not committed the transaction, and never will.
     Abort,
     /// Proposes a decision to the primary shard, whose answer the other parts follow.

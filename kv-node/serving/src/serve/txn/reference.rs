@@ -7,8 +7,8 @@ use kv_raft::transaction::{Attempt, PRIMARY_PART, TransactionId, UnresolvedTrans
 use crate::requests::validate;
 
 /// Identifies one attempt of a transaction, and its participants, in protocol steps.
-#[derive(Clone)]
-pub(super) struct TransactionRef {
+#[derive(Clone, Debug)]
+pub struct TransactionRef {
     pub(super) session: Session,
     /// `None` until the cluster has reached [`kv_proto::levels::NAMED_ATTEMPTS`].
     pub(super) attempt: Option<Attempt>,
@@ -21,7 +21,8 @@ pub(super) struct TransactionRef {
 
 impl TransactionRef {
     /// Names a transaction that has one part in each of these shards.
-    pub(super) fn new(session: Session, attempt: Option<Attempt>, participants: Vec<ShardId>) -> Self {
+    #[must_use]
+    pub fn new(session: Session, attempt: Option<Attempt>, participants: Vec<ShardId>) -> Self {
         Self { session, attempt, participants, reserve: 0, is_staged: false }
     }
 
@@ -32,7 +33,7 @@ impl TransactionRef {
     }
 
     /// Builds the request for one step of each part.
-    pub(super) fn steps(&self, step: TransactionStep) -> impl Iterator<Item = ParticipateRequest> {
+    pub fn steps(&self, step: TransactionStep) -> impl Iterator<Item = ParticipateRequest> {
         self.participants.iter().zip(0..).map(move |(shard, part)| {
             let sequence = self.session.sequence + if self.is_staged { part } else { 0 };
             self.request(Session { sequence, ..self.session.clone() }, *shard, step)
@@ -45,12 +46,14 @@ impl TransactionRef {
     }
 
     /// Builds the request for one step at one participant. For a staged transaction, it names the first part.
-    pub(super) fn step(&self, shard: ShardId, step: TransactionStep) -> ParticipateRequest {
+    #[must_use]
+    pub fn step(&self, shard: ShardId, step: TransactionStep) -> ParticipateRequest {
         self.request(self.session.clone(), shard, step)
     }
 
     /// Names the attempt that has prepared a part. With `may_name`, steps name it even if its prepare did not.
-    pub(super) fn of_part(part: &UnresolvedTransaction, may_name: bool) -> Self {
+    #[must_use]
+    pub fn of_part(part: &UnresolvedTransaction, may_name: bool) -> Self {
         let attempt = (part.is_named || may_name).then_some(part.attempt);
         let participants = part.participants.clone();
         if part.is_staged {

@@ -3,24 +3,19 @@
 //! A node resolves the transactions that it coordinated, those that another coordinator abandoned, and those that block
 //! a waiting write.
 //!
-//! Invariants: except for a snapshot, a commit is recorded first at the primary shard (the first participant), and all
-//! other participants follow its decision; a transaction is aborted only if some participant will never prepare it.
-//!
-//! Not here: the protocol (`kv_raft::transaction`); the prepare phase (`coordinator`).
+//! Not here: the order of the steps (`protocol`); the prepare phase (`coordinator`).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use kv_client::latest::Lane;
 use kv_node_base::log;
 use kv_node_state::contention::coordinator_queue::CoordinatorQueue;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
-use kv_proto::pb::v1::{ParticipateRequest, ParticipateResponse, TransactionState, TransactionStep};
+use kv_proto::pb::v1::{ParticipateRequest, TransactionStep};
 use kv_proto::timestamp::Timestamp;
-use kv_raft::failpoint;
 use kv_raft::panics::{Scope, contain_future};
 use kv_raft::ticks;
 use kv_raft::transaction::{Attempt, Commit, TransactionId, UnresolvedTransaction};
@@ -30,8 +25,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::heartbeats::Heartbeats;
-use super::recovery::Recovery;
-use super::reference::{TransactionRef, shard_of};
+use super::protocol::{self, Participants, Resolution, Vote};
+use super::reference::TransactionRef;
 use crate::serve::Server;
 
 /// Interval at which a leader polls for abandoned transactions.
@@ -84,17 +79,6 @@ impl Coordinator {
     pub(in crate::serve) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(work));
     }
-}
-
-/// How to resolve a prepared transaction.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Resolution {
-    /// All participants have prepared.
-    Commit(Commit),
-    /// Some participant will never prepare.
-    Abort,
-    /// The outcome is unknown, and the participants must be queried.
-    Query,
 }
 
 impl Server {
@@ -151,23 +135,52 @@ impl Server {
         grace_for_age(age, transport.own_write(), transport.slowest_write())
     }
 
-    fn step_deadline(&self) -> Instant {
-        Instant::now() + STEP_TIMEOUT + self.shared.host.context().transport().slowest_write()
-    }
-
     pub(super) fn time_since(&self, began: Timestamp) -> Duration {
         Duration::from_millis(self.shared.clock.millis().unwrap_or(0).saturating_sub(began.millis()))
     }
 
     pub(super) fn spawn_recovery(&self, unfinished: &UnresolvedTransaction) {
         self.metrics.transactions_ended.inc();
-        let unknown = if unfinished.is_snapshot { Resolution::Abort } else { Resolution::Query };
         let transaction = TransactionRef::of_part(unfinished, self.names_attempts());
-        self.spawn_resolution(transaction, unfinished.committed.map_or(unknown, Resolution::Commit));
+        self.spawn_resolution(transaction, Resolution::of(unfinished));
+    }
+
+    /// Resolves a transaction.
+    pub(super) async fn resolve(
+        &self,
+        transaction: &TransactionRef,
+        resolution: Resolution,
+    ) -> Result<(), ServiceError> {
+        let recovery = protocol::plan_recovery(self, transaction, resolution).await?;
+        protocol::finish(self, transaction, recovery).await
+    }
+
+    /// Commits a snapshot in all its shards at once, because their writers wait meanwhile. Returns whether all have
+    /// committed it. A snapshot writes nothing, so the shards need not agree with the primary.
+    pub(super) async fn commit_snapshot(
+        &self,
+        snapshot: &TransactionRef,
+        commit: Commit,
+    ) -> Result<bool, ServiceError> {
+        let by_all = protocol::finish_parts(self, snapshot, 0, Some(commit)).await?;
+        if let Some(primary) = snapshot.participants.first() {
+            self.spawn_forget(snapshot.step(*primary, TransactionStep::Forget));
+        }
+        Ok(by_all)
+    }
+}
+
+impl Participants for Server {
+    fn send(&self, step: ParticipateRequest, deadline: Instant) -> impl Future<Output = Vote> {
+        self.participate(step, deadline)
+    }
+
+    fn step_deadline(&self) -> Instant {
+        Instant::now() + STEP_TIMEOUT + self.shared.host.context().transport().slowest_write()
     }
 
     /// Resolves a transaction in a background task, unless this node is already resolving it.
-    pub(super) fn spawn_resolution(&self, transaction: TransactionRef, resolution: Resolution) {
+    fn spawn_resolution(&self, transaction: TransactionRef, resolution: Resolution) {
         let Some(id) = transaction.id() else { return };
         let attempt = (id, transaction.attempt);
         if !self.coordinator.resolving.lock().insert(attempt) {
@@ -182,90 +195,6 @@ impl Server {
         });
     }
 
-    /// Resolves a transaction.
-    pub(super) async fn resolve(
-        &self,
-        transaction: &TransactionRef,
-        resolution: Resolution,
-    ) -> Result<(), ServiceError> {
-        let recovery = match resolution {
-            Resolution::Commit(commit) => Recovery::Propose { commit: Some(commit), repeated: Vec::new() },
-            Resolution::Abort => Recovery::Abort,
-            Resolution::Query => {
-                let ask = |step| self.participate(step, self.step_deadline());
-                Recovery::of(join_all(transaction.steps(TransactionStep::Inquire).map(ask)).await)?
-            }
-        };
-        let Recovery::Propose { commit, repeated } = recovery else {
-            return self.finish_parts(transaction, 0, None).await.map(drop);
-        };
-        // A shard discards a repeated part by itself if the commit names its attempt.
-        let repeated = repeated.into_iter().filter(|_| transaction.attempt.is_none());
-        for abort in repeated.filter_map(|part| transaction.steps(TransactionStep::Finish).nth(part)) {
-            self.send_with_retries(abort).await?;
-        }
-        let Some(primary) = transaction.participants.first() else { return Ok(()) };
-        let mut decision = with_decision(transaction.step(*primary, TransactionStep::Finish), commit);
-        // The primary does not see the waiters in other shards. The reservation shows that the keys are contended.
-        decision.header.get_or_insert_default().reserve = transaction.reserve;
-        let reported = self.send_with_retries(decision).await?;
-        failpoint!("transact.decided", await);
-        let commit = match reported.state() {
-            TransactionState::Committed => {
-                Some(Commit { at: Timestamp(reported.commit_timestamp), otherwise: reported.otherwise })
-            }
-            TransactionState::Aborted => None,
-            // If the primary has forgotten it, either all others have finished or it never committed.
-            TransactionState::Forgotten
-            | TransactionState::Prepared
-            | TransactionState::Refused
-            | TransactionState::Unspecified => commit,
-        };
-        self.finish_parts(transaction, 1, commit).await?;
-        failpoint!("transact.finished", await);
-        if commit.is_some() {
-            self.spawn_forget(transaction.step(*primary, TransactionStep::Forget));
-        }
-        Ok(())
-    }
-
-    /// Commits a snapshot in all its shards at once, because their writers wait meanwhile. Returns whether all have
-    /// committed it. A snapshot writes nothing, so the shards need not agree with the primary.
-    pub(super) async fn commit_snapshot(
-        &self,
-        snapshot: &TransactionRef,
-        commit: Commit,
-    ) -> Result<bool, ServiceError> {
-        let by_all = self.finish_parts(snapshot, 0, Some(commit)).await?;
-        if let Some(primary) = snapshot.participants.first() {
-            self.spawn_forget(snapshot.step(*primary, TransactionStep::Forget));
-        }
-        Ok(by_all)
-    }
-
-    /// Commits or aborts the parts from index `first` on, and returns whether all of them have committed. Shards work
-    /// in parallel. Each applies its parts one at a time, so that its other writes run in between.
-    async fn finish_parts(
-        &self,
-        transaction: &TransactionRef,
-        first: usize,
-        commit: Option<Commit>,
-    ) -> Result<bool, ServiceError> {
-        let steps = transaction.steps(TransactionStep::Finish).skip(first);
-        let steps: Vec<_> = steps.map(|step| with_decision(step, commit)).collect();
-        let shards: Vec<_> =
-            steps.chunk_by(|a, b| shard_of(a) == shard_of(b)).map(|steps| self.finish_in_order(steps)).collect();
-        join_all(shards).await.into_iter().try_fold(true, |all, shard| Ok(shard? && all))
-    }
-
-    async fn finish_in_order(&self, steps: &[ParticipateRequest]) -> Result<bool, ServiceError> {
-        let mut all_committed = true;
-        for step in steps {
-            all_committed &= self.send_with_retries(step.clone()).await?.state() == TransactionState::Committed;
-        }
-        Ok(all_committed)
-    }
-
     /// Removes the transaction record from the primary shard in the background. After a failure, that shard's leader
     /// retries.
     fn spawn_forget(&self, forget: ParticipateRequest) {
@@ -276,10 +205,7 @@ impl Server {
         });
     }
 
-    pub(super) async fn send_with_retries(
-        &self,
-        request: ParticipateRequest,
-    ) -> Result<ParticipateResponse, ServiceError> {
+    async fn send_with_retries(&self, request: ParticipateRequest) -> Vote {
         let mut tries = 1;
         loop {
             match self.participate(request.clone(), self.step_deadline()).await {
@@ -297,15 +223,6 @@ impl Server {
 fn is_recovery_due(polls: u32, backs_off: bool) -> bool {
     let interval = if backs_off { polls.next_power_of_two() } else { 0 };
     polls.is_multiple_of(interval.clamp(POLLS_BEFORE_RECOVERY, POLLS_BETWEEN_RECOVERIES_MAX))
-}
-
-/// Makes a finish step commit, or abort if `commit` is `None`.
-fn with_decision(step: ParticipateRequest, commit: Option<Commit>) -> ParticipateRequest {
-    ParticipateRequest {
-        commit_timestamp: commit.map_or(0, |commit| commit.at.0),
-        is_otherwise: commit.is_some_and(|commit| commit.otherwise),
-        ..step
-    }
 }
 
 /// A snapshot needs several rounds of consensus in all shards without an abort. On busy nodes these take longer than

@@ -26,9 +26,9 @@ use kv_raft::failpoint;
 use kv_raft::transaction::{Attempt, Commit, STAGED_MARKER, encode_participants};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::coordinator::{abort_error, after_all_votes, after_one_vote};
+use super::coordinator::{after_all_votes, after_one_vote};
+use super::protocol::{Participants as _, Resolution, abort_error};
 use super::reference::{TransactionRef, shard_of};
-use super::resolve::Resolution;
 use crate::requests::{self, validate};
 use crate::serve::Server;
 use crate::serve::policy::RateCharge;
