@@ -92,8 +92,8 @@ fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
     })
 }
 
-/// Returns the transaction's recorded state as a reply, or `None` if this shard has not seen it.
-fn known<V: View>(view: &V, tag: SessionTag) -> Option<Reply> {
+/// Returns the transaction's recorded state as a reply, or `None` if this shard knows nothing that holds for `attempt`.
+fn known<V: View>(view: &V, tag: SessionTag, attempt: Option<Attempt>, now: Timestamp) -> Option<Reply> {
     let admission = view.sessions().admit(&tag);
     match view.transactions().txn_record(tag.transaction()) {
         Some(TransactionRecord::Prepared { prepared, command, .. }) => {
@@ -110,7 +110,8 @@ fn known<V: View>(view: &V, tag: SessionTag) -> Option<Reply> {
     match admission {
         Admission::Repeated(Outcome::Written(written)) => Some(written.into()),
         Admission::Repeated(Outcome::Added(added)) => Some(Reply::from(&*added)),
-        Admission::Repeated(Outcome::Refused) => Some(Reply::Aborted),
+        // The shard may have applied the expired attempt, forgotten it, and then refused a retry.
+        Admission::Repeated(Outcome::Refused) => (!has_expired(attempt, now)).then_some(Reply::Aborted),
         Admission::Stale | Admission::Repeated(Outcome::Counted(_)) => Some(Reply::SessionStale),
         Admission::Full => Some(Reply::SessionsFull),
         Admission::Fresh => None,
@@ -134,7 +135,7 @@ fn prepare<'a, V: View>(
     latest: Timestamp,
 ) -> Result<Decision<'a>, V::Error> {
     let attempt = command.attempt();
-    let known = known(view, tag);
+    let known = known(view, tag, attempt, commit);
     if let Some(reply) = known.as_ref().filter(|reply| **reply != Reply::Aborted) {
         return Ok(repeat(view, tag, attempt, reply.clone()));
     }
@@ -203,7 +204,7 @@ fn abort_unless_prepared<'a, V: View>(
     tag: SessionTag,
     attempt: Option<Attempt>,
 ) -> Decision<'a> {
-    match known(view, tag).filter(|reply| *reply != Reply::SessionsFull) {
+    match known(view, tag, attempt, commit).filter(|reply| *reply != Reply::SessionsFull) {
         Some(reply) => repeat(view, tag, attempt, reply),
         // The shard may have applied the part and forgotten it.
         None if has_expired(attempt, commit) => unchanged(Reply::SessionStale),
