@@ -26,6 +26,8 @@ mod edits;
 mod etcd;
 mod footprint;
 mod history;
+#[cfg(feature = "model")]
+pub mod in_memory;
 mod overlay;
 mod patches;
 mod range_deletion;

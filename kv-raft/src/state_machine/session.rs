@@ -333,6 +333,13 @@ impl Sessions {
         Ok(())
     }
 
+    /// Removes a client's session if a full table could evict it now. Returns whether it did.
+    #[cfg(feature = "model")]
+    pub(crate) fn evict(&mut self, client: ClientId) -> bool {
+        self.by_client.get(&client).is_some_and(|session| self.may_evict(session.last_use))
+            && self.take(client).is_some()
+    }
+
     /// Returns the number of sessions.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
