@@ -61,6 +61,11 @@ impl Limits {
         lowered.unwrap_or(real)
     }
 
+    /// Whether a shard can forget a session within the run.
+    pub(crate) fn forgets_sessions(&self) -> bool {
+        self.session_idle_ms.is_some() || self.sessions.is_some()
+    }
+
     /// The longest request timeout, for which a client may also resend a write.
     pub(crate) fn timeout(&self) -> Duration {
         Duration::from_millis(self.value(Limit::TimeoutMultipleMs, TIMEOUT_MS_MAX.into()))

@@ -10,7 +10,6 @@ use kv_net::dial::{Settings, dial};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
-use kv_proto::pb::v1::write_operation::Operation;
 use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
@@ -40,13 +39,10 @@ impl NodeClient {
         Self { address, keyspace: keyspace.to_owned(), metadata, service: None }
     }
 
-    /// Writes empty values in one batch of a session. An abort, after which no attempt may apply the batch, is reported
-    /// as a refusal.
-    pub async fn put_all(&mut self, session: &pb::Session, keys: &[String]) -> Outcome {
+    /// Sends one attempt of a batch. An abort, after which no attempt may apply the batch, is reported as a refusal.
+    pub async fn batch(&mut self, session: &pb::Session, operations: Vec<pb::WriteOperation>) -> Outcome {
         let (session, wrong_node) = (Some(session.clone()), pb::WrongNode::Forward.into());
         let header = self.header().map(|header| pb::RequestHeader { session, wrong_node, ..header });
-        let put = |key: &String| Operation::Put(pb::PutOperation { key: bytes(key), ..Default::default() });
-        let operations = keys.iter().map(|key| pb::WriteOperation { operation: Some(put(key)) }).collect();
         let request = self.request(pb::BatchWriteRequest { header, operations, ..Default::default() });
         self.send(|mut service| async move {
             match service.batch_write(request).await {
