@@ -109,6 +109,15 @@ fn a_retry_starts_shortly_before_its_session_may_be_evicted() -> Result<(), Viol
     verify(config, &[Forgetting, RepeatedPart, Refusal])
 }
 
+#[test]
+fn retries_meet_a_merge_a_rival_and_shards_that_forget() -> Result<(), Violation> {
+    const BATCH: Batch = Batch { client: 1, if_absent: &["a"], puts: &["b"] };
+    const RIVAL: Batch = Batch { puts: &["a"], ..RIVAL_PUT_C };
+    let requests = &[(BATCH, Old), (BATCH, New), (RIVAL, Old)];
+    let config = Config { change: Some(Merge("b")), requests, later_seconds: AFTER_THE_RETRY_WINDOW, ..TWO_SHARDS };
+    verify(config, &[ChangeBesideLocks, Refusal, Forgetting, RepeatedBatch])
+}
+
 /// The negative control: a late prepare breaks a promise that its shard has forgotten.
 #[test]
 fn a_coordinator_whose_clock_is_too_far_ahead_gives_a_false_answer() {
@@ -125,10 +134,12 @@ fn a_retry_meets_three_shards_that_forget() -> Result<(), Violation> {
     verify(config, &[Forgetting, RepeatedPart, RepeatedBatch, OverlappingAttempts])
 }
 
+/// Every ingredient at once. The rival and the batch itself both break the condition.
 #[test]
 #[ignore = "long tier: millions of states"]
 fn retries_meet_a_split_a_rival_and_shards_that_forget() -> Result<(), Violation> {
-    let requests = &[(PUT_AB_UNLESS_C, Old), (PUT_AB_UNLESS_C, New), (RIVAL_PUT_C, Old)];
+    const BATCH: Batch = Batch { if_absent: &["c"], ..PUT_ABC };
+    let requests = &[(BATCH, Old), (BATCH, New), (RIVAL_PUT_C, Old)];
     let config = Config { change: Some(Split("c")), requests, later_seconds: AFTER_THE_RETRY_WINDOW, ..TWO_SHARDS };
-    verify(config, &[OverlappingAttempts, ChangeBesideLocks, Refusal, Forgetting, RepeatedPart, RepeatedBatch])
+    verify(config, &[OverlappingAttempts, ChangeBesideLocks, Refusal, Forgetting, RepeatedPart])
 }
