@@ -17,6 +17,8 @@ source "$ROOT/scripts/lib/last-results.sh"
 BUILT="$CARGO_TARGET_DIR/debug"
 # Filters of cargo-nextest. The tests in tests/tests/repository start no clusters.
 CLUSTER_TESTS='binary_id(kv-tests::nodes) - test(/^repository::/)'
+MODEL_TESTS='package(kv-model)'
+UNIT_TESTS="not (($CLUSTER_TESTS) | $MODEL_TESTS)"
 
 # The programs that cluster tests start.
 mapfile -t NODE_PROGRAMS <"$ROOT/scripts/lib/node-programs.txt"
@@ -88,7 +90,7 @@ rust_tests() {
 }
 
 stage_unit() {
-    rust_tests "not ($CLUSTER_TESTS)" "${RUN_OPTIONS[@]}"
+    rust_tests "$UNIT_TESTS" "${RUN_OPTIONS[@]}"
 }
 
 stage_cluster() {
