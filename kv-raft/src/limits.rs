@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-use crate::clock::millis;
+/// Returns a limit's simulated value, given its real value.
+#[cfg(feature = "sim")]
+pub(crate) static SIMULATED: std::sync::OnceLock<fn(Limit, u64) -> u64> = std::sync::OnceLock::new();
 
 /// A kind of limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +35,7 @@ impl Limit {
     #[must_use]
     pub fn of(self, real: u64) -> u64 {
         #[cfg(feature = "sim")]
-        let real = crate::simulated::limit(self, real);
+        let real = SIMULATED.get().map_or(real, |lower| lower(self, real));
         real
     }
 
@@ -44,6 +46,6 @@ impl Limit {
 
     #[inline]
     pub(crate) fn of_duration(self, real: Duration) -> Duration {
-        Duration::from_millis(self.of(millis(real)))
+        u64::try_from(real.as_millis()).map_or(real, |real| Duration::from_millis(self.of(real)))
     }
 }

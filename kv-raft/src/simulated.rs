@@ -13,7 +13,7 @@ use kv_proto::key_range::KeyRange;
 
 use crate::admin_command::AdminCommand;
 use crate::command::Replies;
-use crate::limits::Limit;
+use crate::limits::{self, Limit};
 use crate::types::{Entry, LogId, Membership, SnapshotMeta, Vote};
 
 /// An event on a simulated node.
@@ -144,6 +144,7 @@ static WORLD: OnceLock<Box<dyn World>> = OnceLock::new();
 /// Installs the simulation. Until then, events are discarded and there are no delays.
 pub fn begin(world: Box<dyn World>) {
     assert!(WORLD.set(world).is_ok(), "a process simulates once");
+    limits::SIMULATED.get_or_init(|| |limit, real| WORLD.get().map_or(real, |world| world.limit(limit, real)));
 }
 
 pub(crate) fn saw(shard: ShardId, event: Event<'_>) {
@@ -205,10 +206,6 @@ pub(crate) fn level0_files() -> Option<u64> {
 
 pub(crate) fn purges_eagerly() -> bool {
     WORLD.get().is_some_and(|world| world.purges_eagerly())
-}
-
-pub(crate) fn limit(limit: Limit, real: u64) -> u64 {
-    WORLD.get().map_or(real, |world| world.limit(limit, real))
 }
 
 pub(crate) fn count(path: &'static str) {
