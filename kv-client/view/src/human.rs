@@ -117,11 +117,11 @@ pub fn percent(part: f64) -> String {
     format!("{} %", whole(100.0 * part))
 }
 
-/// Formats ascending shard IDs: `shard 7`, `shards 2, 4 and 6`, `shards 2 to 9`.
+/// Formats shard IDs in the given order: `shard 7`, `shards 2, 4 and 6`, `shards 2 to 9`.
 pub fn shards(ids: &[u64]) -> String {
     match ids {
         [only] => format!("shard {only}"),
-        [first, .., last] if ids.len() > 2 && last - first + 1 == ids.len() as u64 => {
+        [first, .., last] if ids.len() > 2 && ids.iter().copied().eq(*first..=*last) => {
             format!("shards {first} to {last}")
         }
         ids => format!("shards {}", list(ids)),
@@ -179,6 +179,8 @@ mod tests {
         assert_eq!(shards(&[2, 3]), "shards 2 and 3");
         assert_eq!(shards(&[2, 3, 4]), "shards 2 to 4");
         assert_eq!(shards(&[2, 3, 5]), "shards 2, 3 and 5");
+        assert_eq!(shards(&[6, 5, 4]), "shards 6, 5 and 4");
+        assert_eq!(shards(&[2, 9, 4]), "shards 2, 9 and 4");
         assert_eq!(size(1536), "1.5 KiB");
         assert_eq!([0.0, 0.01, 0.25, 9.94, 12_345.6].map(rate), ["0", "0", "0.2", "9.9", "12,346"]);
         assert_eq!(percent(0.713), "71 %");
