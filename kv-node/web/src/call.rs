@@ -349,7 +349,9 @@ impl Call {
             }
             // After a long pause of the process, the shard may have forgotten the session.
             if pause.is_none() || Instant::now() >= self.deadline {
-                return Err(Problem::of(failure, retry.outcome()));
+                let problem = Problem::of(failure, retry.outcome());
+                let has_key = matches!(session, Some(WriteSession::OfKey(_)));
+                return Err(if has_key { problem.with_idempotency_key() } else { problem });
             }
             within = within.saturating_mul(2);
         }

@@ -156,6 +156,18 @@ impl Problem {
         self
     }
 
+    /// Marks the error of a write that an earlier request with the same idempotency key may have applied. A transient
+    /// error says nothing about that request.
+    pub(crate) fn with_idempotency_key(mut self) -> Self {
+        let is_transient = self.status().is_server_error()
+            || self.status() == StatusCode::TOO_MANY_REQUESTS
+            || matches!(self.0.cause, Some(ServiceError::StaleRoute { .. }));
+        if is_transient {
+            self.0.outcome = Outcome::Unknown.to_string();
+        }
+        self
+    }
+
     pub(crate) fn status(&self) -> StatusCode {
         StatusCode::from_u16(self.0.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
@@ -209,5 +221,26 @@ impl IntoResponse for Problem {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use kv_proto::ids::ShardId;
+
+    use super::*;
+
+    #[test]
+    fn a_transient_error_does_not_deny_that_an_idempotency_key_was_applied() {
+        let keyed = |problem: Problem| {
+            let problem = problem.with_idempotency_key();
+            (problem.status().as_u16(), problem.0.outcome)
+        };
+        let locked = ServiceError::Locked { shard: ShardId(3), retry_after: Duration::ZERO };
+        assert_eq!(keyed(locked.into()), (503, Outcome::Unknown.to_string()));
+        assert_eq!(keyed(ServiceError::Yielded { began: 7 }.into()), (409, Outcome::NotApplied.to_string()));
+        assert_eq!(keyed(invalid("key", "is empty")), (400, Outcome::NotApplied.to_string()));
     }
 }
