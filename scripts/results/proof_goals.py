@@ -100,9 +100,10 @@ def served(protocols: Runs, unit: str, one_in: int) -> Reached:
 )
 def simulation(runs: Runs) -> Reached:
     changes = [(runs.entry("faults", f"{noun}s_done"), noun) for noun in ("split", "merge", "upgrade")]
-    paths = [(runs.entry("paths", name), name.replace("_", " ").removesuffix("s")) for name in SIMULATED_PATHS]
-    figure, has_all = all_occur([(len(runs), "seed"), *changes, *paths])
-    return figure, has_all and len(runs) >= 200
+    taken = sum(1 for name in SIMULATED_PATHS if runs.entry("paths", name))
+    figure, has_all = all_occur([(len(runs), "seed"), *changes])
+    is_met = has_all and len(runs) >= 200 and taken == len(SIMULATED_PATHS)
+    return f"{figure}, {taken} of {len(SIMULATED_PATHS)} code paths", is_met
 
 
 @goal(
