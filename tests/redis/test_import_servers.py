@@ -6,7 +6,7 @@ import unittest
 from pathlib import Path
 
 from nodes import cluster_of, until
-from recorded_primary import in_databases, settled_state
+from support.recorded_primary import in_databases, settled_state
 from support.wire import Address, Connection, redis_server
 from support.write_commands import Workload, write_commands
 from test_import_versions import IDEMPOTENCY, Case, commands_of, missed_keys, nodes, url

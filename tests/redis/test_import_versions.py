@@ -12,7 +12,7 @@ from typing import Any
 
 from nodes import BINARIES, NET, ROOT, Node, cluster_of, plain_node, until
 from ports import grpc_port, redis_port
-from recorded_primary import Recording, field_expiry_times, in_databases, load, replay, state
+from support.recorded_primary import Recording, field_expiry_times, in_databases, load, replay, state
 from support.wire import Address, Connection, Word, needs_redis, redis_server
 from tiers import long_tier
 

@@ -1,6 +1,6 @@
 """Records a real primary's replication stream under the workload of support/write_commands.py, and replays it.
 
-    PYTHONPATH=tests/python python tests/redis/recorded_primary.py PROGRAM
+    PYTHONPATH=tests/python:tests/redis python -m support.recorded_primary PROGRAM
 
 writes recordings/PRODUCT-VERSION.json.xz for the redis-server or valkey-server PROGRAM.
 """
@@ -21,7 +21,7 @@ from support.wire import Address, Connection, Reply, redis_server
 from support.write_commands import Workload, info_field
 from tiers import HANG_SECONDS
 
-RECORDINGS = Path(__file__).with_name("recordings")
+RECORDINGS = Path(__file__).parents[1] / "recordings"
 # Maps every byte to one character.
 ENCODING = "latin-1"
 END_MARK = b"0123456789" * 4
