@@ -76,9 +76,9 @@ stage_etcd() {
 # have_libraries_of FILE: these tests of the long tier compile programs. They notice a missing toolchain themselves, but
 # would take a failed download for a failure of the test.
 have_libraries_of() {
-    [[ "$1" =~ /test_(large_applications|sentinel|client_libraries)\.py$ ]] || return 0
+    [[ "$1" =~ /test_(large_applications|retries|sentinel|client_libraries)\.py$ ]] || return 0
     if command -v go >/dev/null; then have_installed "$1" "the Go modules" install_application_modules || return; fi
-    [[ "$1" != *large_applications* ]] || return 0
+    [[ ! "$1" =~ large_applications|retries ]] || return 0
     if command -v mvn >/dev/null; then have_installed "$1" "the Java libraries" install_application_jars; fi
 }
 

@@ -80,7 +80,9 @@ class Writer:
         except OSError:
             self.unknown.append(write_id)
             return
-        if not reply.text.startswith(b"LOADING"):
+        if reply.text.startswith(b"UNKNOWN"):
+            self.unknown.append(write_id)
+        elif not reply.text.startswith(b"LOADING"):
             assert reply.kind == "*" and all(item.kind != "-" for item in reply.items), reply
             self.acknowledged.append(write_id)
 

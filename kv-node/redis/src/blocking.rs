@@ -3,7 +3,8 @@
 //!
 //! Invariants:
 //! - An attempt is never cancelled once it has started, because it may have consumed an element.
-//! - No retry starts after the client has disconnected.
+//! - No retry starts after the client has disconnected. A connection that cannot notice a disconnect, because it has no
+//!   memory for more input, unblocks its client (`connection`).
 //!
 //! Not here: the order in which blocked clients are woken (`waits`).
 
@@ -21,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
 use crate::client::Client;
-use crate::failure::{Failure, Result, error};
+use crate::failure::{Failure, Result, UNANSWERED};
 use crate::session::Session;
 
 /// Longer timeouts are clamped to this, because timers do not support much more.
@@ -71,9 +72,7 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
                 client.state.lock().is_announcing = false;
                 continue;
             }
-            is_error = &mut unblocked => {
-                return if is_error == Ok(true) { Err(error("UNBLOCKED client unblocked via CLIENT UNBLOCK")) } else { Ok(nothing) };
-            }
+            failure = &mut unblocked => return failure.ok().flatten().map_or(Ok(nothing), Err),
             () = sleep_until(deadline), if timeout_ms > 0 => return Ok(nothing),
             () = waiter.woken() => was_woken = claim.is_some(),
             guard = &mut next_claimer => {
@@ -120,10 +119,10 @@ async fn retry_with_types(
     let commands = keys.iter().map(|key| vec!["TYPE".into(), key.clone()]).chain([words.to_vec()]);
     let job =
         Job { commands: commands.map(|words| Command { words }).collect(), is_transaction: true, ..Job::default() };
-    let answer = session.evaluate(database, session.admit(database, job)?).await?;
+    let answer = session.evaluate(database, session.admit(database, job).await?).await?;
     session.shared.publish(answer.publications);
     let Reply::Array(mut replies) = answer.reply else { return Ok(Some(answer.reply)) };
-    let reply = replies.pop().ok_or(Failure::Close)?;
+    let reply = replies.pop().ok_or(UNANSWERED)?;
     let awaited = if group == "sorted-set" { "zset" } else { group };
     let is_ready = replies.iter().any(|kind| matches!(kind, Reply::Status(kind) if kind == awaited));
     let is_blocked = matches!(reply, Reply::Null | Reply::NullArray) || (is_wrong_type(&reply) && !is_ready);

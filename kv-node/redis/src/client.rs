@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
+use crate::failure::Failure;
 use crate::node::Caller;
 use crate::pushes::Pushes;
 
@@ -82,6 +83,8 @@ pub(crate) struct Client {
     pub(crate) state: Mutex<State>,
     has_pushes: AtomicBool,
     is_killed: AtomicBool,
+    /// No request has waited for a rate limit since the connection was last out of work.
+    pub(crate) is_new_burst: AtomicBool,
 }
 
 pub(crate) struct State {
@@ -98,8 +101,10 @@ pub(crate) struct State {
     pub(crate) queued: Option<usize>,
     pub(crate) subscriptions: ByKind<BTreeSet<Bytes>>,
     pub(crate) subscription_bytes: usize,
-    /// Set while the client is blocked. Sending `true` unblocks it with an error, `false` as if it had timed out.
-    pub(crate) unblock: Option<oneshot::Sender<bool>>,
+    /// Set while the client is blocked. Unblocks it with an error, or with `None` as if it had timed out.
+    pub(crate) unblock: Option<oneshot::Sender<Option<Failure>>>,
+    /// The end of the current burst's waits for rate limits. Outdated while `Client::is_new_burst` is set.
+    pub(crate) limit_deadline: Option<tokio::time::Instant>,
     /// The blocked client is announcing its keys to the other nodes. INFO counts it only once their commands wait for it.
     pub(crate) is_announcing: bool,
     /// Set by CLIENT CACHING until the next command or transaction starts.
@@ -215,13 +220,27 @@ impl Client {
             subscriptions: ByKind::default(),
             subscription_bytes: 0,
             unblock: None,
+            limit_deadline: None,
             is_announcing: false,
             is_caching_set: false,
             pushed_keys: Vec::new(),
             pushes: Pushes::default(),
         });
-        let (waker, has_pushes, is_killed) = Default::default();
-        Self { id, port, address, local, since, initial_caller: caller, gone, waker, state, has_pushes, is_killed }
+        let (waker, has_pushes, is_killed, is_new_burst) = Default::default();
+        Self {
+            id,
+            port,
+            address,
+            local,
+            since,
+            initial_caller: caller,
+            gone,
+            waker,
+            state,
+            has_pushes,
+            is_killed,
+            is_new_burst,
+        }
     }
 
     pub(crate) fn caller(&self) -> Arc<dyn Caller> {

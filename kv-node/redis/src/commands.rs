@@ -26,9 +26,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kv_resp::Reply;
 use kv_values::args::Args;
-use kv_values::spec::{Spec, Table};
+use kv_values::spec::{Effect, Spec, Table};
 
-pub(crate) use self::pubsub::publish;
+pub(crate) use self::pubsub::{publication, publish};
 pub(crate) use self::session::reset;
 use crate::client::Port;
 use crate::failure::{Failure, Result};
@@ -200,6 +200,16 @@ pub(crate) fn special_handler(session: &Session, command: &Command, words: &[Byt
 impl Command {
     pub(crate) fn args<'a>(&self, words: &'a [Bytes]) -> Args<'a> {
         Args::new(self.spec.name, words.get(self.spec.name_words()..).unwrap_or_default())
+    }
+
+    /// Returns whether running the command twice may change data, or deliver a message, twice.
+    #[inline]
+    pub(crate) fn may_write(&self) -> bool {
+        match self.run {
+            Handler::Job => self.spec.effect.writes() || self.spec.effect == Effect::Script,
+            Handler::Later(_) => self.spec.name == "flushall",
+            run => matches!(run, Handler::Publish),
+        }
     }
 
     pub(crate) fn permit(&self, session: &Session) -> Result<()> {

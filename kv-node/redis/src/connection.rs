@@ -5,7 +5,8 @@
 //!
 //! Invariants:
 //! - The pub/sub messages of a committed job are published even if its client has disconnected.
-//! - After a command with an unknown outcome, no further reply is sent.
+//! - After a command with an unknown outcome, the writes that have already arrived do not start.
+//! - A client stays blocked only while its connection reads, and would therefore notice a disconnect.
 //!
 //! Not here: parsing requests (`request`); the ordering rules (`pipeline`).
 
@@ -13,7 +14,9 @@ mod begin;
 mod caching;
 mod count;
 mod ordering;
+mod outcome;
 mod read_group;
+mod admission;
 mod repeat;
 mod wire;
 mod reservation;
@@ -44,10 +47,11 @@ use self::wire::{Backlog, Wire};
 use crate::awaited::Push;
 use crate::client::{Port, Settings};
 use crate::commands::Command;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, UNANSWERED, error};
 use crate::node::PendingJobs;
 use crate::pipeline::{Dependency, Pipeline};
 use crate::request::Decoded;
+use crate::retries::RetryGuard;
 use crate::session::Session;
 use crate::transaction::Transaction;
 
@@ -62,11 +66,16 @@ const UNSENT_BYTES_MAX: usize = 64 << 20;
 /// connection is parked right after its reply, and needs no timer.
 const PARK_DELAY: Duration = Duration::from_millis(250);
 
+const BACKLOG_TOO_LARGE: Failure = error(
+    "OOM the node has no memory for the commands that wait behind this blocking command: give it its own connection",
+);
+
 /// The part of a connection that remains while it is parked.
 struct ParkedConnection {
     stream: Box<dyn Stream>,
     settings: Settings,
     node: Option<u64>,
+    retries: RetryGuard,
 }
 
 /// Removes a client from the node's registries when its task ends, also by a panic.
@@ -95,6 +104,7 @@ struct Connection {
     /// The latency of the last reply of the current pass, which the other replies of its read group share.
     latency: Option<Latency>,
     transaction: Transaction,
+    retries: RetryGuard,
     /// The number of WATCH commands in flight.
     watches: usize,
     /// The reads in flight run again one by one, for lack of memory.
@@ -115,6 +125,8 @@ struct InFlightRequest {
     frame: Bytes,
     began: Instant,
     is_muted: bool,
+    /// The request has started, and may change data or publish.
+    may_write: bool,
     /// Set only while a client of this node tracks keys.
     cached: Option<Box<CachedKeys>>,
     /// Set if the request may add elements to keys that clients block on.
@@ -133,6 +145,8 @@ impl InFlightRequest {
 enum RequestState {
     /// Rejected before execution.
     Refused(Failure),
+    /// Waits for a rate limit, and then starts. No later request starts before it.
+    Held(BoxFuture<'static, Result<RequestState>>),
     Done(Result<Reply>),
     Job(PendingJobs),
     /// A read whose result arrives through the job of an earlier request.
@@ -147,7 +161,8 @@ enum RequestState {
 /// Returns the connection's task. Every idle connection pays for the size of this future.
 pub(crate) fn serve(stream: Box<dyn Stream>, session: Session) -> impl Future<Output = ()> + Send {
     let node = (session.client.port == Port::Cluster).then(|| session.shared.node.node_info().node);
-    let mut parked = Some(ParkedConnection { stream, settings: Settings::default(), node });
+    let mut parked =
+        Some(ParkedConnection { stream, settings: Settings::default(), node, retries: RetryGuard::default() });
     let registration = Registration(session);
     async move {
         let Registration(session) = &registration;
@@ -189,15 +204,15 @@ async fn run(parked: ParkedConnection, session: &Session, is_busy: bool) -> Opti
     })
     .await;
     if is_open {
-        let Connection { wire, settings, node, .. } = connection;
-        return Some(ParkedConnection { stream: wire.into_stream(), settings, node });
+        let Connection { wire, settings, node, retries, .. } = connection;
+        return Some(ParkedConnection { stream: wire.into_stream(), settings, node, retries });
     }
     connection.close().await;
     None
 }
 
 impl Connection {
-    fn new(ParkedConnection { stream, settings, node }: ParkedConnection, session: Session) -> Self {
+    fn new(ParkedConnection { stream, settings, node, retries }: ParkedConnection, session: Session) -> Self {
         Self {
             node,
             wire: Wire::new(stream, session.clone()),
@@ -211,6 +226,7 @@ impl Connection {
             read_group: None,
             latency: None,
             transaction: Transaction::default(),
+            retries,
             watches: 0,
             is_repeating: false,
             is_closing: false,
@@ -252,6 +268,7 @@ impl Connection {
             while self.answer(context) | self.begin_all() | self.gate.poll(context) {
                 has_moved = true;
             }
+            has_moved |= self.watch_blocked_client(backlog);
             let unsent_bytes = if self.wire.is_full() { self.unsent(context) } else { 0 };
             if unsent_bytes > LARGE_REPLY_BYTES
                 && (self.is_repeating || !self.repeat_reads())
@@ -274,6 +291,26 @@ impl Connection {
         }
     }
 
+    /// Unblocks a client whose input can no longer be read. Returns whether the connection must be polled again.
+    fn watch_blocked_client(&mut self, last_read: Backlog) -> bool {
+        if !self.is_blocked() {
+            return false;
+        }
+        if !last_read.is_blocked {
+            return true;
+        }
+        let unblock = self.wire.is_backlog_full().then(|| self.session.client.state.lock().unblock.take()).flatten();
+        unblock.is_some_and(|unblock| unblock.send(Some(BACKLOG_TOO_LARGE)).is_ok())
+    }
+
+    fn runs_blocking_command(&self) -> bool {
+        self.in_flight.front().and_then(|first| first.command).is_some_and(|first| first.spec.effect.blocks())
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.runs_blocking_command() && self.session.client.state.lock().unblock.is_some()
+    }
+
     fn limit_excess(&mut self, bytes: usize, has_written: bool, context: &mut Context<'_>) {
         if bytes <= 2 * LARGE_REPLY_BYTES {
             self.excess = None;
@@ -293,17 +330,18 @@ impl Connection {
             || self.wire.expects_reply()
             || self.is_repeating
             || self.gate.is_closed()
+            || self.in_flight.back().is_some_and(|last| matches!(last.work, RequestState::Held(_)))
     }
 
     fn backlog(&self) -> Backlog {
         // A blocking command may wait forever, so it must not keep memory from other connections.
-        let blocks =
-            self.in_flight.front().and_then(|first| first.command).is_some_and(|first| first.spec.effect.blocks());
+        let blocks = self.runs_blocking_command();
         let next_bytes = if let Some(Decoded::Request(request)) = &self.next { request.frame.len() } else { 0 };
         Backlog {
             queued_bytes: if blocks { 0 } else { self.transaction.bytes() },
             running_bytes: if blocks { 0 } else { self.pipeline.bytes() + next_bytes },
             is_stalled: self.next.is_some() || self.is_paused(),
+            is_blocked: blocks && self.is_blocked(),
         }
     }
 
@@ -360,12 +398,17 @@ impl Connection {
         let Some(InFlightRequest { work, lookups, .. }) = self.in_flight.front_mut() else { return Poll::Pending };
         match work {
             RequestState::Refused(failure) => Poll::Ready(Err(failure.clone())),
+            RequestState::Held(start) => {
+                *work = ready!(start.poll_unpin(context)).unwrap_or_else(RequestState::Refused);
+                self.watches += usize::from(matches!(work, RequestState::Watch(..)));
+                self.poll_first(context)
+            }
             RequestState::Done(result) => Poll::Ready(std::mem::replace(result, Err(Failure::Silent))),
             RequestState::Job(_) | RequestState::Grouped => Poll::Pending,
             RequestState::Watch(pending, keys) => {
                 let received = ready!(pending.poll_unpin(context));
                 self.watches -= 1;
-                let answer = received.map_err(|_| Failure::Close)??.into_single();
+                let answer = received.map_err(|_| UNANSWERED)??.into_single();
                 *lookups = answer.lookups;
                 self.session.shared.publish(answer.publications);
                 Poll::Ready(self.transaction.watch(self.settings.database, keys, answer.reply))
@@ -387,15 +430,7 @@ impl Connection {
             self.report_writes(keys, &result);
         }
         self.take_pushes(true);
-        let reply = match result {
-            Ok(reply) => Some(reply),
-            Err(Failure::Error(text)) => Some(Reply::Error(text)),
-            Err(Failure::Silent) => None,
-            Err(Failure::Close) => {
-                self.is_dropping_replies = true;
-                None
-            }
-        };
+        let reply = self.reply_to(in_flight, result);
         self.count(in_flight, reply.as_ref());
         match reply.filter(|_| !in_flight.is_muted) {
             Some(reply) => self.wire.reply(&reply, self.settings.protocol),

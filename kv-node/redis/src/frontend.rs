@@ -36,7 +36,7 @@ impl Frontend {
         caller: Arc<dyn Caller>,
     ) -> BoxFuture<'static, ()> {
         let connection = connection::serve(stream, self.0.enter(port, Addresses { remote, local }, caller));
-        // A panic closes the connection, which is how RESP reports an unknown outcome.
+        // A panic closes the connection, whose replies can no longer be trusted.
         self.0.node.contain(self.0.arrivals.track(connection.boxed())).map(drop).boxed()
     }
 

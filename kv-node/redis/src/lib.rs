@@ -11,6 +11,8 @@ mod commands;
 mod blocking;
 mod session;
 mod pipeline;
+mod retries;
+mod limit_queues;
 mod waits;
 mod awaited;
 mod arrivals;

@@ -152,6 +152,11 @@ pub trait Node: Send + Sync {
     /// Returns the numbers of the databases that exist.
     fn databases(&self) -> Vec<u32>;
 
+    /// Returns whether a database refuses all writes, because it follows another cluster or is being switched over.
+    fn is_standby(&self, _database: u32) -> bool {
+        false
+    }
+
     /// Returns the values that INFO and CONFIG GET report. It must do no I/O, because logins call it too.
     fn node_info(&self) -> NodeInfo;
 

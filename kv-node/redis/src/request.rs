@@ -104,6 +104,11 @@ impl Decoder {
         self.buffer.is_empty() && self.missing == 0
     }
 
+    /// Returns whether the unparsed input has the word MULTI.
+    pub(crate) fn may_hold_transaction(&self) -> bool {
+        [b"\nmulti\r", b"\nMULTI\r"].iter().any(|word| memchr::memmem::find(&self.buffer, *word).is_some())
+    }
+
     /// Returns the parser's memory usage.
     pub(crate) fn bytes(&self) -> usize {
         self.buffer.len() + self.words.len() * WORD_BYTES

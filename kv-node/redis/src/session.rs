@@ -6,6 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use kv_proto::errors::ServiceError;
 use kv_proto::pb::redis::v1::{Command, Job, Publication};
 use kv_proto::slot::Slot;
 use kv_values::commands::find;
@@ -13,6 +15,7 @@ use kv_values::round::{JobResponse, first_key};
 use kv_values::spec::Effect;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::{self, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -21,9 +24,10 @@ use crate::awaited::AwaitedKeys;
 use crate::channels::{Channels, is_reserved};
 use crate::client::{Addresses, Client, Port};
 use crate::failover::Failover;
-use crate::failure::{Failure, Result, error, refusal};
+use crate::failure::{Failure, Result, UNANSWERED, error, refusal};
+use crate::limit_queues::LimitQueues;
 use crate::monitors::Monitors;
-use crate::node::{Caller, Identity, Node, PendingJobs, QueueShard, ShardQueueId};
+use crate::node::{Caller, Identity, Node, QueueShard, ShardQueueId};
 use crate::relay::{ReceiverCount, Relay};
 use crate::sizes::DatabaseSizes;
 use crate::stats::Statistics;
@@ -42,6 +46,15 @@ const INLINE_SCAN_CLIENTS_MAX: usize = 500;
 /// How long INFO reuses a scan of many clients. Some libraries send INFO on every new connection.
 const CLIENT_COUNTS_TTL: Duration = Duration::from_secs(1);
 
+/// How long the requests of one burst wait for rate limits in all. The node retries in place of the library, which cannot
+/// do that safely (`retries`). A library that times out repeats its whole pipeline, and the shortest default is 2 s.
+const RATE_LIMIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+const CLOSING: Failure = error("NOTAPPLIED the connection began to close while the command waited for a rate limit");
+
+/// The result of one attempt to admit a job.
+pub(crate) type Admission = std::result::Result<(), ServiceError>;
+
 pub(crate) struct FrontendState {
     pub(crate) node: Arc<dyn Node>,
     pub(crate) tasks: TaskTracker,
@@ -55,6 +68,7 @@ pub(crate) struct FrontendState {
     pub(crate) waits: Arc<BlockedClients>,
     pub(crate) awaited: Arc<AwaitedKeys>,
     pub(crate) arrivals: Arrivals,
+    limit_queues: LimitQueues,
     pub(crate) tracking: Arc<Tracking>,
     pub(crate) monitors: Monitors,
     pub(crate) stats: Statistics,
@@ -103,6 +117,7 @@ impl FrontendState {
             waits,
             awaited,
             arrivals: Arrivals::default(),
+            limit_queues: LimitQueues::default(),
             tracking,
             monitors,
             stats,
@@ -206,6 +221,12 @@ pub(crate) fn job(words: Vec<Bytes>) -> Job {
     Job { commands: vec![Command { words }], ..Job::default() }
 }
 
+/// Returns when to ask again for a refused job, or its error if that is too late.
+fn retry_time(refused: &ServiceError, deadline: time::Instant) -> Result<time::Instant> {
+    let retry_at = refused.retry_after().map(|pause| time::Instant::now() + pause);
+    retry_at.filter(|retry_at| *retry_at < deadline).ok_or_else(|| refusal(refused))
+}
+
 impl Session {
     pub(crate) fn identity(&self) -> Result<Identity> {
         self.client.caller().identity().map_err(|failed| refusal(&failed))
@@ -225,30 +246,71 @@ impl Session {
     }
 
     /// Attaches the connection's ID and the caller's current permissions to a job.
-    fn authorize(&self, caller: &dyn Caller, database: u32, mut job: Job) -> Result<Job> {
+    fn authorize(&self, caller: &dyn Caller, database: u32, job: &mut Job) -> Admission {
         job.connection = self.client.id;
-        job.rights = caller.permissions(database).map_err(|failed| refusal(&failed))?;
-        Ok(job)
+        job.rights = caller.permissions(database)?;
+        Ok(())
     }
 
     /// Attaches the caller's permissions to a job, charges it to the quotas and rate limits, and audits it.
-    pub(crate) fn admit(&self, database: u32, job: Job) -> Result<Job> {
+    pub(crate) fn try_admit(&self, database: u32, job: &mut Job) -> Admission {
         let state = self.client.state.lock();
-        let job = self.authorize(&*state.caller, database, job)?;
-        state.caller.admit(database, &job).map_err(|failed| refusal(&failed))?;
-        Ok(job)
+        self.authorize(&*state.caller, database, job)?;
+        state.caller.admit(database, job)
     }
 
-    /// Like [`Self::admit`], but takes the permissions of a job that was just admitted.
-    pub(crate) fn admit_after(&self, earlier: &Job, database: u32, mut job: Job) -> Result<Job> {
+    /// Like [`Self::try_admit`], but takes the permissions of a job that was just admitted.
+    pub(crate) fn try_admit_after(&self, earlier: &Job, database: u32, job: &mut Job) -> Admission {
         job.connection = earlier.connection;
         job.rights.clone_from(&earlier.rights);
-        self.client.state.lock().caller.admit(database, &job).map_err(|failed| refusal(&failed))?;
-        Ok(job)
+        self.client.state.lock().caller.admit(database, job)
     }
 
-    pub(crate) fn submit(&self, queue_id: ShardQueueId, job: Job) -> Result<PendingJobs> {
-        Ok(self.shared.node.submit(queue_id, vec![self.admit(queue_id.database, job)?]))
+    /// Like [`Self::try_admit`], but waits for a rate limit.
+    pub(crate) async fn admit(&self, database: u32, mut job: Job) -> Result<Job> {
+        match self.try_admit(database, &mut job) {
+            Ok(()) => Ok(job),
+            Err(refused) => self.admit_later(database, job, &refused)?.await,
+        }
+    }
+
+    /// Returns a future that admits a refused job once its rate limit allows that, unless waiting cannot help.
+    pub(crate) fn admit_later(
+        &self,
+        database: u32,
+        mut job: Job,
+        refused: &ServiceError,
+    ) -> Result<BoxFuture<'static, Result<Job>>> {
+        let ServiceError::Overloaded { queue: limit, .. } = refused else { return Err(refusal(refused)) };
+        let deadline = self.limit_deadline();
+        let mut retry_at = retry_time(refused, deadline)?;
+        let queue = self.shared.limit_queues.of(limit);
+        let session = self.clone();
+        Ok(Box::pin(async move {
+            let admit = async {
+                // A job that does not get its turn in time still asks once.
+                let _turn = timeout_at(deadline, queue.lock()).await;
+                loop {
+                    sleep_until(retry_at).await;
+                    let Err(refused) = session.try_admit(database, &mut job) else { return Ok(job) };
+                    retry_at = retry_time(&refused, deadline)?;
+                }
+            };
+            // The job of a client that has left could take an element from a queue.
+            tokio::select! {
+                biased;
+                () = session.client.gone.cancelled() => Err(CLOSING),
+                admitted = admit => admitted,
+            }
+        }))
+    }
+
+    /// Returns the time until which the current burst of requests may wait for rate limits.
+    fn limit_deadline(&self) -> time::Instant {
+        let is_new_burst = self.client.is_new_burst.swap(false, Ordering::Relaxed);
+        let deadline = &mut self.client.state.lock().limit_deadline;
+        deadline.take_if(|_| is_new_burst);
+        *deadline.get_or_insert_with(|| time::Instant::now() + RATE_LIMIT_TIMEOUT)
     }
 
     /// Evaluates an admitted job. No other job of this connection may be in flight, and the caller must publish the
@@ -260,12 +322,12 @@ impl Session {
         } else {
             self.shared.queue_id(database, first_key(&job))
         };
-        Ok(self.shared.node.submit(queue_id, vec![job]).await.map_err(|_| Failure::Close)??.into_single())
+        Ok(self.shared.node.submit(queue_id, vec![job]).await.map_err(|_| UNANSWERED)??.into_single())
     }
 
     /// Admits and evaluates a command, publishes its messages, and counts its lookups.
     pub(crate) async fn ask(&self, database: u32, words: Vec<Bytes>) -> Result<JobResponse> {
-        let answer = self.evaluate_and_publish(database, self.admit(database, job(words))?).await?;
+        let answer = self.evaluate_and_publish(database, self.admit(database, job(words)).await?).await?;
         // A blocked command is evaluated many times, and counts when it completes.
         if answer.wait.is_none() {
             self.shared.stats.count_lookups(self.client.id, answer.lookups);
@@ -276,7 +338,8 @@ impl Session {
     /// Evaluates a command that was admitted before. Its permissions are checked again, but it is not charged or audited
     /// again.
     pub(crate) async fn repeat(&self, database: u32, words: Vec<Bytes>) -> Result<JobResponse> {
-        let job = self.authorize(&*self.client.caller(), database, job(words))?;
+        let mut job = job(words);
+        self.authorize(&*self.client.caller(), database, &mut job).map_err(|failed| refusal(&failed))?;
         self.evaluate_and_publish(database, job).await
     }
 

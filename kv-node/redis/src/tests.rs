@@ -1,6 +1,7 @@
 //! Clients at the frontends of two nodes. Key `b` is of shard 1, key `a` of shard 2.
 
 mod connections;
+mod retries;
 mod read_groups;
 mod client_filters;
 mod memory;

@@ -12,8 +12,9 @@ use kv_values::args::integer;
 use kv_values::spec::Effect;
 
 use crate::commands::{Command, Handler};
-use crate::failure::{Failure, Result, error};
+use crate::failure::{Failure, Result, UNANSWERED, error};
 use crate::request::{REQUEST_BYTES_MAX, WORD_BYTES};
+use crate::retries::within_transaction;
 use crate::session::Session;
 
 const TOO_LARGE: Failure = error("ERR the transaction exceeds the limit of 128 MiB");
@@ -156,7 +157,7 @@ impl Transaction {
         let answer = if job.commands.is_empty() && job.watched.is_empty() {
             Reply::Array(Vec::new()).into()
         } else {
-            session.evaluate(database, session.admit(database, job)?).await?
+            session.evaluate(database, session.admit(database, job).await?).await?
         };
         session.shared.stats.count_lookups(session.client.id, answer.lookups);
         let counted = answer.publications.into_iter().map(|message| (session.publish_counted(&message), message));
@@ -166,7 +167,7 @@ impl Transaction {
         let mut replies = Vec::with_capacity(queued.len());
         for (command, words) in queued {
             let reply = if command.is_evaluated {
-                evaluated.next().ok_or(Failure::Close)
+                evaluated.next().ok_or(UNANSWERED)
             } else {
                 command.run(session, &words).await
             };
@@ -175,15 +176,15 @@ impl Transaction {
                     let is_it = |message: &Publication| {
                         [&message.channel, &message.payload].into_iter().eq(words.iter().skip(1))
                     };
-                    let (sum, _) = counted.find(|(_, message)| is_it(message)).ok_or(Failure::Close)?;
+                    let (sum, _) = counted.find(|(_, message)| is_it(message)).ok_or(UNANSWERED)?;
                     match sum {
                         Ok(sum) => sum.await.unwrap_or(0).into(),
-                        Err(Failure::Error(text)) => Reply::Error(text),
+                        Err(Failure::Error(text)) => Reply::Error(within_transaction(text)),
                         Err(failure) => return Err(failure),
                     }
                 }
                 (Ok(reply), _) => reply,
-                (Err(Failure::Error(text)), _) => Reply::Error(text),
+                (Err(Failure::Error(text) | Failure::MaybeApplied(text)), _) => Reply::Error(within_transaction(text)),
                 (Err(failure), _) => return Err(failure),
             });
         }

@@ -231,6 +231,18 @@ pub async fn begins(mut stream: TcpStream, tls: &Acceptor) -> Option<(Stream, Op
     }
 }
 
+#[cfg(not(feature = "sim"))]
+fn has_received_close(stream: &TcpStream) -> bool {
+    let ready = futures::FutureExt::now_or_never(stream.ready(tokio::io::Interest::READABLE));
+    ready.is_some_and(|ready| ready.is_ok_and(tokio::io::Ready::is_read_closed))
+}
+
+/// A simulated stream reports a close only to its reader.
+#[cfg(feature = "sim")]
+fn has_received_close(_: &TcpStream) -> bool {
+    false
+}
+
 /// Attaches the [`Peer`] to every request of the connection.
 impl Connected for Connection {
     type ConnectInfo = Peer;
@@ -251,6 +263,15 @@ impl Connection {
             }
             Either::Right(secured) => secured.get_ref().1.alpn_protocol() == Some(b"h2"),
         }
+    }
+
+    /// Returns whether the peer has closed its side, even if unread input precedes the close.
+    #[must_use]
+    pub fn is_closed_by_peer(&self) -> bool {
+        has_received_close(match &self.stream {
+            Either::Left(plain) => plain,
+            Either::Right(secured) => secured.get_ref().0.get_ref(),
+        })
     }
 
     /// A connection that must end does not wait for a peer that has stopped reading.

@@ -61,7 +61,16 @@ def reset_database(server: Connection) -> None:
 
 def create_database(server: Connection) -> None:
     """Creates the selected database. Retries, because its first elections may outlast a command's timeout."""
-    until(lambda: reset_database(server))
+
+    def attempt() -> None:
+        try:
+            reset_database(server)
+        except (AssertionError, ConnectionError):
+            # After LOADING, a connection accepts no write.
+            server.reconnect()
+            raise
+
+    until(attempt)
 
 
 def shards(nodes: Sequence[Node], *keyspace: str) -> list[dict[str, Any]]:

@@ -38,9 +38,20 @@ class Connection:
 
     def __init__(self, address: Address, timeout: float = HANG_SECONDS) -> None:
         """Connects."""
-        self.socket = socket.create_connection(address, timeout)
+        self.address, self.timeout = address, timeout
+        self.setup: dict[Word, Sequence[Word]] = {}
+        self.open()
+
+    def open(self) -> None:
+        self.socket = socket.create_connection(self.address, self.timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.input = self.socket.makefile("rb")
+
+    def reconnect(self) -> None:
+        """Replaces the socket, and restores the login and the database."""
+        self.close()
+        self.open()
+        self.call_all(list(self.setup.values()))
 
     def close(self) -> None:
         self.input.close()
@@ -71,6 +82,7 @@ class Connection:
 
     def call_all(self, commands: Sequence[Sequence[Word]]) -> list[Reply]:
         """Sends the commands as one pipeline, and returns their replies."""
+        self.setup |= {words[0]: words for words in commands if words and words[0] in ("AUTH", "SELECT")}
         self.send(*commands)
         return [self.read() for _ in commands]
 

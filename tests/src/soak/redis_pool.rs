@@ -68,7 +68,8 @@ impl RedisPool {
                 None => self.connect(index).await?,
             };
             match resp::exchange(&mut connection.stream, &[words.to_vec()], |_| {}).await {
-                Ok(Reply::Error(text)) if text.starts_with("LOADING") => {}
+                Ok(Reply::Error(text)) if text.trim_start_matches("NOTAPPLIED ").starts_with("LOADING") => {}
+                Ok(Reply::Error(text)) if text.starts_with("UNKNOWN") && is_read_only(words) => {}
                 Ok(Reply::Error(text)) => bail!("{text}"),
                 Ok(reply) => {
                     *slot = Some(connection);

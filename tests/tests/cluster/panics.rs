@@ -205,10 +205,12 @@ async fn redis_commands(address: &str) -> Result<()> {
     let replies = redis(address, &["INCR {t}n", "SET {t}a evaluation-bug", "INCR {t}n", "EXISTS {t}a"]).await?;
     let [first, failed, second, exists] = &replies[..] else { bail!("{replies:?}") };
     ensure!(failed.starts_with("-ERR internal error") && [first, second, exists] == [":1", ":2", ":0"], "{replies:?}");
-    // A closed connection means that the outcome is unknown.
-    for (command, exists) in [("SET {t}a submit-bug", ":0"), ("SET {t}a commit-bug", ":1")] {
+    // Only a panic in the connection's own task closes the connection.
+    for (command, code, exists) in
+        [("SET {t}a submit-bug", None, ":0"), ("SET {t}a commit-bug", Some("-UNKNOWN"), ":1")]
+    {
         let replies = redis(address, &[command]).await?;
-        ensure!(replies.is_empty(), "{command}: {replies:?}");
+        ensure!(replies.first().and_then(|reply| reply.split(' ').next()) == code, "{command}: {replies:?}");
         ensure!(redis(address, &["EXISTS {t}a"]).await? == [exists], "after {command}");
     }
     Ok(())

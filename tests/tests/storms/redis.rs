@@ -157,7 +157,9 @@ impl Client {
                     self.node = Some(node);
                     return Some(Timed { invoke, complete: now(), observed: Some(answer) });
                 }
-                Err(error) if error.is_io_error() => return Some(Timed { invoke, complete: UNKNOWN, observed: None }),
+                Err(error) if error.is_io_error() || error.code() == Some("UNKNOWN") => {
+                    return Some(Timed { invoke, complete: UNKNOWN, observed: None });
+                }
                 Err(error) => error,
             };
             self.node = self.redirect_target(&error);
@@ -179,8 +181,9 @@ impl Client {
     }
 
     fn refused(&self, error: &RedisError) {
-        let is_expected =
-            error.code().is_some_and(|code| self.refusals.contains(&code)) || error.to_string().contains("clock");
+        let wrapped = error.detail().and_then(kv_resp::error_code).filter(|_| error.code() == Some("NOTAPPLIED"));
+        let is_expected = wrapped.or(error.code()).is_some_and(|code| self.refusals.contains(&code))
+            || error.to_string().contains("clock");
         if !is_expected {
             self.seen.violations.lock().push(error.to_string());
         }

@@ -1,5 +1,9 @@
 //! FLUSHALL, FLUSHDB, and DEL with more keys than fit one write batch. They delete in chunks and are not atomic: other
 //! clients can see a partial result.
+//!
+//! Invariants: once a chunk has deleted a key, a failure is reported as `PARTIAL`, and never as a refusal.
+
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use kv_proto::slot::Slot;
@@ -9,7 +13,7 @@ use kv_values::db::allows;
 
 use super::{commands, later};
 use crate::client::has_all;
-use crate::failure::{Failure, Result, error};
+use crate::failure::{Failure, Result, UNANSWERED, error};
 use crate::session::{Session, job};
 use crate::sizes::{number, page};
 
@@ -32,7 +36,9 @@ pub(super) async fn delete(session: &Session, args: Args<'_>) -> Result<Reply> {
     // Sort by slot, so that each chunk touches few shards.
     let mut keys = args.rest().to_vec();
     keys.sort_by_cached_key(|key| Slot::of(key).get());
-    Ok(in_parts(session, database, &keys).await?.into())
+    let mut deleted = 0;
+    in_parts(session, database, &keys, &mut deleted).await.map_err(|failure| after_deleting(deleted, failure))?;
+    Ok(deleted.into())
 }
 
 pub(super) async fn flush(session: &Session, mut args: Args<'_>) -> Result<Reply> {
@@ -45,34 +51,58 @@ pub(super) async fn flush(session: &Session, mut args: Args<'_>) -> Result<Reply
             return Err(error("NOPERM this user has no permissions to write all keys of this database"));
         }
     }
+    let mut deleted = 0;
     for database in databases {
-        let mut cursor = Bytes::from("0");
-        loop {
-            let scan = vec!["SCAN".into(), cursor, "COUNT".into(), KEYS_MAX.to_string().into()];
-            let mut scan = session.admit(database, job(scan))?;
-            // The keys are not returned to the client, so no read permission is needed.
-            scan.rights = None;
-            let (next, keys) = page(succeeded(session.evaluate(database, scan).await?.reply)?).ok_or(Failure::Close)?;
-            in_parts(session, database, &keys).await?;
-            cursor = next;
-            if cursor == "0" {
-                break;
-            }
-        }
+        all_keys(session, database, &mut deleted).await.map_err(|failure| after_deleting(deleted, failure))?;
     }
     Ok(Reply::OK)
 }
 
-async fn in_parts(session: &Session, database: u32, keys: &[Bytes]) -> Result<u64> {
-    let mut deleted = 0;
-    for part in keys.chunks(PART_KEYS) {
-        if session.shared.stop.is_cancelled() || session.client.is_killed() {
-            return Err(Failure::Close);
+async fn all_keys(session: &Session, database: u32, deleted: &mut u64) -> Result<()> {
+    let mut cursor = Bytes::from("0");
+    loop {
+        begin_part(session)?;
+        let scan = vec!["SCAN".into(), cursor, "COUNT".into(), KEYS_MAX.to_string().into()];
+        let mut scan = session.admit(database, job(scan)).await?;
+        // The keys are not returned to the client, so no read permission is needed.
+        scan.rights = None;
+        let (next, keys) = page(succeeded(session.evaluate(database, scan).await?.reply)?).ok_or(UNANSWERED)?;
+        in_parts(session, database, &keys, deleted).await?;
+        cursor = next;
+        if cursor == "0" {
+            return Ok(());
         }
-        let words = std::iter::once("DEL".into()).chain(part.iter().cloned()).collect();
-        deleted += number(Some(succeeded(session.ask(database, words).await?.reply)?)).unwrap_or(0);
     }
-    Ok(deleted)
+}
+
+async fn in_parts(session: &Session, database: u32, keys: &[Bytes], deleted: &mut u64) -> Result<()> {
+    for part in keys.chunks(PART_KEYS) {
+        begin_part(session)?;
+        let words = std::iter::once("DEL".into()).chain(part.iter().cloned()).collect();
+        *deleted += number(Some(succeeded(session.ask(database, words).await?.reply)?)).unwrap_or(0);
+    }
+    Ok(())
+}
+
+/// Fails if the deletion must stop. Each part may wait for a rate limit, which therefore only slows the deletion.
+fn begin_part(session: &Session) -> Result<()> {
+    if session.shared.stop.is_cancelled() || session.client.is_killed() {
+        return Err(error("LOADING the node is stopping"));
+    }
+    session.client.is_new_burst.store(true, Ordering::Relaxed);
+    Ok(())
+}
+
+/// Returns the failure of a whole command, given that of one part and the number of keys that earlier parts deleted.
+fn after_deleting(deleted: u64, failure: Failure) -> Failure {
+    let (Failure::Error(cause) | Failure::MaybeApplied(cause)) = &failure else { return failure };
+    if deleted == 0 {
+        return failure;
+    }
+    let cause = cause.split_once(' ').map_or(&**cause, |(_code, cause)| cause);
+    let text =
+        format!("PARTIAL at least {deleted} keys were deleted, and the command must be repeated for the rest: {cause}");
+    Failure::MaybeApplied(text.into())
 }
 
 pub(super) fn succeeded(reply: Reply) -> Result<Reply> {

@@ -165,7 +165,8 @@ fn unblock(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     let may_operate = session.identity()?.may_operate;
     let client = session.shared.client(id).filter(|client| may_operate || client.has_user_of(&session.client));
     let unblock = client.and_then(|client| client.state.lock().unblock.take());
-    Ok(unblock.is_some_and(|unblock| unblock.send(is_error).is_ok()).into())
+    let failure = is_error.then_some(error("UNBLOCKED client unblocked via CLIENT UNBLOCK"));
+    Ok(unblock.is_some_and(|unblock| unblock.send(failure).is_ok()).into())
 }
 
 fn reply(session: &Session, mut args: Args<'_>) -> Result<Reply> {

@@ -18,7 +18,7 @@ use super::Handler::Now;
 use super::bulk_delete::succeeded;
 use super::{commands, help, later};
 use crate::client::Port;
-use crate::failure::{Failure, Result, error, refusal};
+use crate::failure::{Result, UNANSWERED, error, refusal};
 use crate::session::{Session, job};
 use crate::sizes::{number, page};
 
@@ -214,7 +214,7 @@ impl<'s> SlotScanner<'s> {
     }
 
     async fn ask(&self, words: Vec<Bytes>) -> Result<Reply> {
-        let job = if self.is_unrestricted { job(words) } else { self.session.admit(0, job(words))? };
+        let job = if self.is_unrestricted { job(words) } else { self.session.admit(0, job(words)).await? };
         succeeded(self.session.evaluate(0, job).await?.reply)
     }
 
@@ -222,7 +222,7 @@ impl<'s> SlotScanner<'s> {
     async fn page(&self, cursor: &Bytes, options: &[Bytes]) -> Result<(u64, Vec<Bytes>)> {
         let cursor = self.onward(cursor).map_or(cursor.clone(), |cursor| cursor.to_string().into());
         let words = [&["SCAN".into(), cursor], options].concat();
-        let (next, mut keys) = page(self.ask(words).await?).ok_or(Failure::Close)?;
+        let (next, mut keys) = page(self.ask(words).await?).ok_or(UNANSWERED)?;
         keys.retain(|key| self.holds(key));
         Ok((self.onward(&next).filter(|_| next != "0").unwrap_or(0), keys))
     }

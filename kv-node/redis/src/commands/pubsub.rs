@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kv_proto::pb::redis::v1::Publication;
+use kv_proto::pb::redis::v1::{Job, Publication};
 use kv_resp::Reply;
 use kv_values::args::Args;
 
@@ -14,7 +14,7 @@ use crate::channels::{glob, is_sentinel_channel, may_listen, notified_database};
 use crate::client::{Port, SubscriptionKind, reads_all};
 use crate::failure::{Failure, Result, error};
 use crate::relay::{RELAY_BYTES_MAX, weight};
-use crate::session::{Session, job};
+use crate::session::Session;
 
 commands! { "pubsub":
     "subscribe" -2 User => Now(subscribe), "channel [channel ...]", "Subscribes to channels.";
@@ -64,23 +64,27 @@ fn unsubscribe(Session { shared, client }: &Session, args: Args<'_>) -> Result<R
     Err(Failure::Silent)
 }
 
-/// Publishes immediately, and returns a future of the number of receivers.
-pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture<'static, Result<Reply>>> {
+/// Returns the message of PUBLISH or SPUBLISH.
+pub(crate) fn publication(mut args: Args<'_>) -> Result<Publication> {
     let channel = args.take()?.clone();
     let payload = args.take()?.clone();
-    let as_job = job(vec![args.name().into(), channel.clone(), payload.clone()]);
     let message = Publication { channel, payload, is_sharded: kind(&args) == SubscriptionKind::Shard };
     if weight(&message) > RELAY_BYTES_MAX {
         return Err(error("ERR string exceeds maximum allowed size (4 MiB for a message with its channel)"));
     }
-    if session
-        .admit(session.client.settings().database, as_job)?
-        .rights
-        .is_some_and(|permissions| permissions.write.is_empty())
-    {
+    Ok(message)
+}
+
+/// Publishes the message of an admitted command immediately, and returns a future of the number of receivers.
+pub(crate) fn publish(
+    session: &Session,
+    admitted: &Job,
+    message: &Publication,
+) -> Result<BoxFuture<'static, Result<Reply>>> {
+    if admitted.rights.as_ref().is_some_and(|permissions| permissions.write.is_empty()) {
         return Err(error("NOPERM this user has no permissions to publish"));
     }
-    let sum = session.publish_counted(&message)?;
+    let sum = session.publish_counted(message)?;
     Ok(Box::pin(async { Ok(sum.await.unwrap_or(0).into()) }))
 }
 

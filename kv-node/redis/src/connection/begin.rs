@@ -1,6 +1,7 @@
 //! Starts a parsed Redis request: determines which earlier commands it must wait for, checks permissions, and
 //! dispatches it.
 
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use kv_resp::Reply;
 use kv_values::round::Lookups;
 use kv_values::spec::Effect;
 
+use super::admission::{admit, submit_to};
 use super::{Connection, InFlightRequest, RequestState};
 use crate::blocking;
 use crate::client::ReplyMode;
@@ -17,7 +19,7 @@ use crate::failure::{Failure, OUT_OF_MEMORY, Result, error};
 use crate::node::ShardQueueId;
 use crate::pipeline::Dependency;
 use crate::request::{Decoded, Request};
-use crate::session::job;
+use crate::session::{Session, job};
 use crate::transaction::Transaction;
 
 impl Connection {
@@ -28,6 +30,10 @@ impl Connection {
             let Some(decoded) = self.next.take().or_else(|| self.wire.request()) else {
                 self.is_closing = !self.wire.is_reading();
                 self.pipeline.rest();
+                if self.in_flight.is_empty() && self.wire.is_drained() {
+                    self.retries.end_burst();
+                    self.session.client.is_new_burst.store(true, Ordering::Relaxed);
+                }
                 break;
             };
             match decoded {
@@ -58,6 +64,7 @@ impl Connection {
             frame: Bytes::new(),
             began: Instant::now(),
             is_muted,
+            may_write: false,
             cached: None,
             push: None,
             lookups: Lookups::default(),
@@ -93,12 +100,16 @@ impl Connection {
         let Request { words, frame } = request;
         let push = if is_queued { None } else { self.record_push(command, &words) };
         let began = self.select_group(command, dependency, bytes);
-        let work = self
-            .permit(command, is_queued)
-            .and_then(|()| if is_queued { self.queue(command, words) } else { self.start(command, words, dependency) });
-        let work = work.unwrap_or_else(|failure| {
+        let started = self.permit(command, is_queued).and_then(|()| {
+            if is_queued {
+                return Ok((self.queue(command, words)?, false));
+            }
+            let may_write = self.check_write(command)?;
+            Ok((self.start(command, words, dependency)?, may_write))
+        });
+        let (work, may_write) = started.unwrap_or_else(|failure| {
             self.transaction.abort();
-            RequestState::Refused(failure)
+            (RequestState::Refused(failure), false)
         });
         let mut state = self.session.client.state.lock();
         (state.last, state.queued) = ((command.spec.name, began), self.transaction.queued());
@@ -112,6 +123,7 @@ impl Connection {
             frame,
             began,
             is_muted,
+            may_write,
             cached,
             push,
             lookups: Lookups::default(),
@@ -214,15 +226,24 @@ impl Connection {
             Handler::Job => self.start_job(command, words, dependency)?,
             Handler::Quick(run) | Handler::Now(run) => RequestState::Done(run(&self.session, command.args(&words))),
             Handler::Later(_) => self.task(command, words),
-            Handler::Publish => RequestState::Task(commands::publish(&self.session, command.args(&words))?),
+            Handler::Publish => {
+                let message = commands::publication(command.args(&words))?;
+                let publish =
+                    move |session: &Session, job| commands::publish(session, &job, &message).map(RequestState::Task);
+                admit(&self.session, self.settings.database, job(words), publish)?
+            }
             Handler::Multi => RequestState::Done(self.transaction.open()),
             Handler::Exec => self.exec(dependency)?,
             Handler::Watch if is_open => RequestState::Done(Err(error("ERR WATCH inside MULTI is not allowed"))),
             Handler::Watch => {
                 let keys = command.args(&words).rest().to_vec();
-                let pending = self.session.submit(self.queue_id_of(dependency, keys.first()), job(words))?;
-                self.watches += 1;
-                RequestState::Watch(pending, keys)
+                let queue_id = self.queue_id_of(dependency, keys.first());
+                let submit = move |session: &Session, job| {
+                    Ok(RequestState::Watch(session.shared.node.submit(queue_id, vec![job]), keys))
+                };
+                let work = admit(&self.session, queue_id.database, job(words), submit)?;
+                self.watches += usize::from(matches!(work, RequestState::Watch(..)));
+                work
             }
             Handler::Discard if !is_open => RequestState::Done(Err(error("ERR DISCARD without MULTI"))),
             Handler::Discard | Handler::Unwatch => {
@@ -266,7 +287,7 @@ impl Connection {
             return group.push(&self.session, job(words));
         }
         if let Dependency::Job(queue_id) = dependency {
-            return Ok(RequestState::Job(self.session.submit(queue_id, job(words))?));
+            return admit(&self.session, queue_id.database, job(words), submit_to(queue_id));
         }
         Ok(self.task(command, words))
     }
@@ -288,14 +309,14 @@ impl Connection {
             Err(failure) => return Ok(RequestState::Done(Err(failure))),
         };
         if let Dependency::Job(queue_id) = dependency {
-            return Ok(RequestState::Job(self.session.submit(queue_id, transaction.into_job())?));
+            return admit(&self.session, queue_id.database, transaction.into_job(), submit_to(queue_id));
         }
         let session = self.session.clone();
         Ok(RequestState::Task(Box::pin(async move { transaction.run(&session).await })))
     }
 
     /// On the cluster port, returns MOVED if another reachable node leads the key's slot. This is only an optimization:
-    /// any node can serve any key.
+    /// any node can serve any key. A pipeline with a transaction is not redirected, because ioredis would repeat it whole.
     fn redirect(&self, command: &Command, words: &[Bytes]) -> Result<()> {
         let shared = &self.session.shared;
         if let Some(own) = self.node
@@ -304,6 +325,8 @@ impl Connection {
             && let Some(leader) = shared.node.leader(slot).filter(|leader| *leader != own)
             && let Some(address) =
                 shared.relay.address(leader).filter(|_| shared.node.reachable_nodes().contains(&leader))
+            && self.retries.allows_redirect()
+            && !self.wire.may_hold_transaction()
         {
             self.session.identity()?;
             return Err(format!("MOVED {} {}", slot.get(), address.replace(['[', ']'], "")).into());

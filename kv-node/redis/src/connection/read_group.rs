@@ -20,9 +20,10 @@ use kv_proto::pb::redis::v1::Job;
 use kv_proto::slot::{SLOTS, Slot};
 use kv_values::spec::Effect;
 
+use super::admission::{hold, submit_to};
 use super::{Connection, RequestState};
 use crate::commands::{Command, Handler};
-use crate::failure::{Failure, Result};
+use crate::failure::{Result, UNANSWERED};
 use crate::node::{QueueShard, Responses, ShardQueueId};
 use crate::pipeline::Dependency;
 use crate::session::Session;
@@ -43,13 +44,16 @@ pub(super) struct ReadGroup {
 }
 
 impl ReadGroup {
-    /// Admits a read and appends it.
-    pub(super) fn push(&mut self, session: &Session, job: Job) -> Result<RequestState> {
+    /// Admits a read and appends it. A read that waits for a rate limit is submitted alone.
+    pub(super) fn push(&mut self, session: &Session, mut job: Job) -> Result<RequestState> {
         let database = self.queue_id.database;
-        let job = match self.jobs.last() {
-            Some(earlier) => session.admit_after(earlier, database, job)?,
-            None => session.admit(database, job)?,
+        let admission = match self.jobs.last() {
+            Some(earlier) => session.try_admit_after(earlier, database, &mut job),
+            None => session.try_admit(database, &mut job),
         };
+        if let Err(refused) = admission {
+            return hold(session, database, job, &refused, submit_to(self.queue_id));
+        }
         self.jobs.push(job);
         Ok(RequestState::Grouped)
     }
@@ -105,9 +109,9 @@ impl Connection {
         };
         let Poll::Ready(received) = pending.poll_unpin(context) else { return };
         let (responses, mut rest, failure) = match received {
-            Ok(Ok(Responses { first, rest })) => (first, rest, Failure::Close),
+            Ok(Ok(Responses { first, rest })) => (first, rest, UNANSWERED),
             Ok(Err(error)) => (Vec::new(), None, error.into()),
-            Err(_) => (Vec::new(), None, Failure::Close),
+            Err(_) => (Vec::new(), None, UNANSWERED),
         };
         let mut responses = responses.into_iter();
         for (position, request) in self.in_flight.range_mut(index..).enumerate() {

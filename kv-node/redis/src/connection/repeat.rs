@@ -20,7 +20,7 @@ impl InFlightRequest {
     fn is_plain_read(&self) -> bool {
         self.dependency.read_queue().is_some()
             && self.command.is_some_and(|command| matches!(command.run, Handler::Job))
-            && !matches!(self.work, RequestState::Refused(_))
+            && !matches!(self.work, RequestState::Refused(_) | RequestState::Held(_))
     }
 }
 

@@ -9,9 +9,10 @@ use bytes::{Buf as _, BufMut as _, BytesMut};
 use kv_memory::Class;
 use kv_resp::{Protocol, Reply};
 use kv_values::limits::LARGE_REQUEST_BYTES;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, Empty};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
+use super::ABANDON_TIMEOUT;
 use super::reservation::{Reservation, STEP_BYTES};
 use crate::client::UNREAD_BYTES_MAX;
 use crate::pushes::Pushes;
@@ -20,8 +21,11 @@ use crate::session::Session;
 
 /// A connection with more input is charged as a large request. A deep pipeline of small commands has less.
 const LARGE_INPUT_BYTES: usize = 2 * LARGE_REQUEST_BYTES;
-/// How far to read ahead of a request that cannot start yet, in order to detect a disconnect.
+/// How far to read ahead of a request that cannot start yet, in order to detect a disconnect. Behind a blocked command
+/// the limit is the memory account, because a close can wait behind input that the socket has no room for.
 const AHEAD_BYTES_MAX: usize = 64 << 10;
+/// A connection that does not read checks its socket for a close this often per [`ABANDON_TIMEOUT`].
+const CLOSE_CHECKS: u32 = 8;
 /// The output buffer limit. It is large because many libraries send a whole pipeline before reading any reply, and
 /// would deadlock if the node stopped reading.
 const UNWRITTEN_BYTES_MAX: usize = 256 << 20;
@@ -40,9 +44,16 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A plaintext or TLS connection.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
+    /// Returns whether the peer is known to have closed its side, even if unread input precedes the close.
+    fn is_closed_by_peer(&self) -> bool {
+        false
+    }
+}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+impl Stream for DuplexStream {}
+
+impl Stream for Empty {}
 
 /// The requests of a connection that have left the input buffer and are still in memory.
 #[derive(Clone, Copy)]
@@ -53,6 +64,8 @@ pub(super) struct Backlog {
     pub(super) running_bytes: usize,
     /// No further request can start yet.
     pub(super) is_stalled: bool,
+    /// The running command waits for a key to change.
+    pub(super) is_blocked: bool,
 }
 
 pub(super) struct Wire {
@@ -67,6 +80,8 @@ pub(super) struct Wire {
     is_repaying: bool,
     /// The input and the open transaction exceed the node's limit.
     is_oversized: bool,
+    /// The client is blocked, and its input must not take more memory, or keep it any longer.
+    is_backlog_full: bool,
     output_memory: Reservation,
     /// The largest size of `output` since it was last empty. Writing a part of it frees nothing.
     output_bytes_peak: usize,
@@ -82,6 +97,10 @@ pub(super) struct Wire {
     is_flushed: bool,
     is_broken: bool,
     linger: Option<Pin<Box<Sleep>>>,
+    /// Runs while input is left in the socket.
+    close_check: Option<Pin<Box<Sleep>>>,
+    /// How often `close_check` has fired since the last read or reply.
+    idle_checks: u32,
 }
 
 impl Wire {
@@ -95,6 +114,7 @@ impl Wire {
             large_input_memory: None,
             is_repaying: false,
             is_oversized: false,
+            is_backlog_full: false,
             output_memory: Reservation::new(Class::Responses),
             output_bytes_peak: 0,
             expected_reply_bytes: 0,
@@ -105,6 +125,8 @@ impl Wire {
             is_flushed: true,
             is_broken: false,
             linger: None,
+            close_check: None,
+            idle_checks: 0,
         }
     }
 
@@ -115,7 +137,7 @@ impl Wire {
 
     /// Reads once if the memory account allows it, and returns whether that made progress.
     pub(super) fn read(&mut self, context: &mut Context<'_>, backlog: Backlog) -> bool {
-        let Backlog { queued_bytes, running_bytes, is_stalled } = backlog;
+        let Backlog { queued_bytes, running_bytes, is_stalled, is_blocked } = backlog;
         let request_bytes_max = self.session.shared.node.request_bytes_max();
         self.is_oversized = self.input.bytes() + queued_bytes > request_bytes_max;
         if !is_stalled && self.input.announced_bytes() + queued_bytes > request_bytes_max {
@@ -138,7 +160,11 @@ impl Wire {
         }
         let fits = memory.poll_fit(&self.session, bytes, context);
         self.is_repaying = memory.has_overdraft() && running_bytes > 0;
-        if !fits || self.is_repaying || !self.is_reading || (is_stalled && self.input.bytes() >= AHEAD_BYTES_MAX) {
+        let ahead_bytes_max = if is_blocked { request_bytes_max / 2 } else { AHEAD_BYTES_MAX };
+        let is_paused = !fits || self.is_repaying || (is_stalled && self.input.bytes() >= ahead_bytes_max);
+        self.is_backlog_full = is_blocked && (is_paused || memory.has_overdraft());
+        if is_paused || self.is_backlog_full || !self.is_reading {
+            self.check_for_close(context);
             return false;
         }
         let read_bytes_max = (input_bytes - self.input.bytes()).max(STEP_BYTES);
@@ -150,11 +176,13 @@ impl Wire {
         let Poll::Ready(read) = read else {
             self.awaits_input = true;
             self.is_broken |= running_bytes == 0 && !is_stalled && memory.poll_stalled(context);
+            self.is_backlog_full = is_blocked && memory.poll_stalled(context);
             return false;
         };
         match read {
             Ok(bytes @ 1..) => {
                 memory.note_moved(bytes);
+                self.idle_checks = 0;
                 self.session.shared.stats.input.count(self.session.client.id, bytes);
             }
             Ok(0) | Err(_) => {
@@ -163,6 +191,36 @@ impl Wire {
             }
         }
         true
+    }
+
+    /// Notices a close behind unread input, once the connection has made no progress for [`ABANDON_TIMEOUT`]. Until then
+    /// the client may only have closed its sending side, after a long pipeline.
+    fn check_for_close(&mut self, context: &mut Context<'_>) {
+        // A client with unread replies resets the connection when it closes.
+        if !self.is_reading || self.is_full() {
+            return;
+        }
+        let timer = self.close_check.get_or_insert_with(|| Box::pin(sleep(ABANDON_TIMEOUT / CLOSE_CHECKS)));
+        while timer.as_mut().poll(context).is_ready() {
+            timer.as_mut().reset(Instant::now() + ABANDON_TIMEOUT / CLOSE_CHECKS);
+            self.idle_checks = self.idle_checks.saturating_add(1);
+            if self.idle_checks > CLOSE_CHECKS && self.stream.is_closed_by_peer() {
+                self.session.client.gone.cancel();
+            }
+        }
+    }
+
+    pub(super) fn is_backlog_full(&self) -> bool {
+        self.is_backlog_full
+    }
+
+    /// Returns whether all requests that have arrived were taken.
+    pub(super) fn is_drained(&self) -> bool {
+        self.awaits_input && self.input.is_empty()
+    }
+
+    pub(super) fn may_hold_transaction(&self) -> bool {
+        self.input.may_hold_transaction()
     }
 
     pub(super) fn request(&mut self) -> Option<Decoded> {
@@ -186,6 +244,7 @@ impl Wire {
     /// reservation.
     pub(super) fn expect_reply(&mut self, bytes: usize) -> bool {
         self.expected_reply_bytes = bytes;
+        self.idle_checks = 0;
         self.count_output()
     }
 

@@ -86,18 +86,18 @@ async fn a_transaction_runs_completely_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn an_unapplied_command_gets_an_error_and_an_unknown_outcome_closes_the_connection() {
+async fn the_code_of_an_error_says_whether_its_command_may_have_been_applied() {
     let cluster = Cluster::new();
-    let (mut client, why) = (cluster.client(1), || "why".to_owned());
+    let why = || "why".to_owned();
     for (failure, expected) in [
         (ServiceError::DeadlineExceeded { stage: why(), outcome: Outcome::NotApplied }, "LOADING ..; PONG"),
         (ServiceError::KeyspaceClosed { name: why(), why: why() }, "READONLY You..; PONG"),
         (ServiceError::PermissionDenied { who: why(), what: why() }, "NOPERM why may not why; PONG"),
         (ServiceError::DeadlineMissing, "ERR the request has no deadline..; PONG"),
-        (ServiceError::Internal { why: why(), outcome: Outcome::Unknown }, "closed"),
+        (ServiceError::Internal { why: why(), outcome: Outcome::Unknown }, "UNKNOWN ..; PONG"),
     ] {
         cluster.world.state.lock().failure = Some(failure);
-        client.check("PING; SET a 1; PING", &format!("PONG; {expected}")).await;
+        cluster.client(1).check("PING; SET a 1; PING", &format!("PONG; {expected}")).await;
     }
 }
 

@@ -52,6 +52,10 @@ pub(crate) struct World {
     pub(crate) is_revoked: AtomicBool,
     /// Every job exceeds a rate limit. Otherwise only those with a key that ends in `limited` do.
     pub(crate) is_rate_limited: AtomicBool,
+    /// This many of the next admissions are refused for a tenth of a second.
+    pub(crate) short_refusals: AtomicU64,
+    /// The nodes report database 0 as a standby.
+    pub(crate) is_standby: AtomicBool,
     /// Neither node has heard of the other for a moment.
     pub(crate) is_silent: AtomicBool,
     /// The ID of a node that has just become unreachable, or 0.
@@ -233,6 +237,10 @@ impl Node for Fake {
         self.1.state.lock().memories.keys().copied().collect()
     }
 
+    fn is_standby(&self, database: u32) -> bool {
+        database == 0 && self.1.is_standby.load(SeqCst)
+    }
+
     fn node_info(&self) -> NodeInfo {
         let state = self.1.state.lock();
         NodeInfo {
@@ -308,7 +316,10 @@ impl Caller for User {
 
     fn admit(&self, _: u32, job: &Job) -> Result<(), ServiceError> {
         if self.1.is_rate_limited.load(SeqCst) || read_keys(job).any(|key| key.ends_with(b"limited")) {
-            return Err(ServiceError::quota_exceeded("a rate limit", Duration::from_secs(1)));
+            return Err(ServiceError::quota_exceeded("a rate limit", Duration::from_secs(2)));
+        }
+        if self.1.short_refusals.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+            return Err(ServiceError::quota_exceeded("a rate limit", Duration::from_millis(100)));
         }
         Ok(())
     }

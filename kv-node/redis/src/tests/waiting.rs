@@ -65,6 +65,47 @@ async fn a_client_that_has_hung_up_takes_nothing() {
     waiters[0].expect("[q x]").await;
 }
 
+/// Returns about this many bytes of writes.
+fn backlog(bytes: usize) -> String {
+    vec![format!("SET b {}", "x".repeat(1000)); bytes / 1000].join("; ")
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_has_hung_up_behind_a_backlog_takes_nothing() {
+    let cluster = Cluster::new();
+    let (mut waiters, mut pusher) = (blocked(&cluster, &["BLPOP q 0"; 2]).await, cluster.client(1));
+    waiters.remove(0).send(&backlog(10 << 20)).await;
+    pusher.until_info("blocked_clients:1").await;
+    pusher.check("RPUSH q x; GET b", "1; nil").await;
+    waiters[0].expect("[q x]").await;
+    until(async || cluster.holds_no_memory()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_is_charged_and_ends_the_wait_only_if_it_does_not_fit() {
+    let cluster = Cluster::with_memory(16 << 20);
+    let mut waiters = blocked(&cluster, &["BLPOP q 0"; 2]).await;
+    waiters[0].send(&backlog(1_000_000)).await;
+    waiters[1].send(&backlog(30_000_000)).await;
+    waiters[1].expect(&format!("OOM ..blocking command..{}", "; OK".repeat(30_000))).await;
+    assert!(cluster.world.memory().used(Class::RedisRequests) > 800_000);
+    cluster.client(2).check("RPUSH q x", "1").await;
+    waiters[0].expect(&format!("[q x]{}", "; OK".repeat(1000))).await;
+    until(async || cluster.holds_no_memory()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocked_client_gives_up_the_memory_of_its_backlog_while_others_need_memory() {
+    let cluster = Cluster::with_memory(16 << 20);
+    let mut waiters = blocked(&cluster, &["BLPOP q 0"]).await;
+    waiters[0].send(&backlog(1_000_000)).await;
+    sleep(DEADLINE).await;
+    cluster.client(1).until_info("blocked_clients:1").await;
+    let mut other = cluster.world.memory().charge(Class::Requests, kv_memory::Owner::default());
+    assert!(!other.try_resize(1 << 30));
+    waiters[0].expect("OOM ..; OK").await;
+}
+
 #[tokio::test]
 async fn a_key_of_another_type_ends_no_wait_and_hides_nothing_from_others() {
     let cluster = Cluster::new();

@@ -35,6 +35,20 @@ pub const NO_KEY: CommandError = error("ERR no such key");
 /// A string exceeds the size limit.
 pub const TOO_LONG: CommandError = error("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
 
+/// The start of the error for a write to a standby or to a full disk.
+pub const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
+pub(crate) const UNREADABLE: &str = "LOADING a shard that holds some of these keys is not responding";
+pub(crate) const TORN: &str = "TRYAGAIN the value changes faster than it can be read, or its pages are missing";
+pub(crate) const NOT_ADMITTED: &str =
+    "LOADING the node is busy with other large commands: retry, or raise its memory_budget";
+
+/// Returns whether a job's error reply is a refusal that libraries retry, and not a script's own error with such a code.
+/// The reply may come from another node, so only its text is known.
+#[must_use]
+pub fn is_refusal(error: &str) -> bool {
+    [READ_ONLY, UNREADABLE, TORN, NOT_ADMITTED].iter().any(|refusal| error.starts_with(refusal))
+}
+
 /// Creates an error from static text, which must start with its code.
 #[must_use]
 pub const fn error(text: &'static str) -> CommandError {

@@ -28,7 +28,7 @@ use crate::args::short_text;
 use crate::commands::{call, find};
 use crate::db::Db;
 pub use crate::db::{Context, Lookups};
-use crate::errors::{CommandError, Result, needs_upgrade};
+use crate::errors::{CommandError, Result, TORN, UNREADABLE, needs_upgrade};
 use crate::limits::DATA_BYTES_MAX;
 use crate::rows::{Batch, Edit, Rows, head_key};
 use crate::spec::{Effect, Flag};
@@ -354,10 +354,8 @@ fn text(fault: CommandError) -> String {
     match fault {
         CommandError::Abort(text) => text,
         CommandError::Error(text) => text.into_owned(),
-        CommandError::Unreadable => "LOADING a shard that holds some of these keys is not responding".to_owned(),
-        CommandError::Defer | CommandError::Torn => {
-            "TRYAGAIN the value changes faster than it can be read, or its pages are missing".to_owned()
-        }
+        CommandError::Unreadable => UNREADABLE.to_owned(),
+        CommandError::Defer | CommandError::Torn => TORN.to_owned(),
     }
 }
 

@@ -3,6 +3,7 @@
 //! Not here: the protocol (kv-redis); authentication (`caller`); command execution (`crate::redis`).
 
 mod caller;
+mod socket;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 
 use self::caller::ConnectionCaller;
+use self::socket::Socket;
 use super::grpc::Grpc;
 use crate::redis::{Redis, service};
 use crate::serve::Server;
@@ -100,7 +102,8 @@ impl RedisPorts {
                         tasks.spawn_boxed(refuse(connection, TOO_MANY_CLIENTS));
                     } else {
                         let caller = Arc::new(ConnectionCaller::new(Arc::clone(&redis), routes.clone(), peer));
-                        tasks.spawn(Arc::clone(&frontend).serve(Box::new(connection), (clients, addresses), caller));
+                        let socket = Box::new(Socket(connection));
+                        tasks.spawn(Arc::clone(&frontend).serve(socket, (clients, addresses), caller));
                     }
                 }
             });

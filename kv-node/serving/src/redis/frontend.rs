@@ -208,6 +208,12 @@ impl Node for NodeAdapter {
         (0..DATABASES).filter(|database| self.redis.databases.space(keyspace(*database)).is_ok()).collect()
     }
 
+    fn is_standby(&self, database: u32) -> bool {
+        let view = self.redis.shared().view.load();
+        let keyspace = self.names.get(database as usize).and_then(|name| view.keyspace(name));
+        keyspace.is_some_and(|keyspace| view.links().refusal(keyspace.keyspace_id, 0).is_some())
+    }
+
     fn node_info(&self) -> NodeInfo {
         let shared = self.redis.shared();
         let view = self.redis.shared().view.load();

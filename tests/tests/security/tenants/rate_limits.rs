@@ -98,7 +98,12 @@ async fn limits_apply_to_open_connections_of_every_protocol_and_never_to_adminis
     let quiet = Application::create(&cluster, "ann").await?;
     let mut redis = redis::Client::open(format!("redis://{redis_address}"))?.get_connection()?;
     redis::cmd("AUTH").arg(&noisy.key).exec(&mut redis)?;
-    let mut redis_rejection = || (0..BURST).find_map(|_| redis::cmd("GET").arg("x").exec(&mut redis).err());
+    // A single command would only wait for the limit.
+    let mut burst = redis::pipe();
+    for _ in 0..BURST {
+        burst.cmd("GET").arg("x");
+    }
+    let mut redis_rejection = || burst.exec(&mut redis).err();
     ensure!(noisy.rejection().await?.is_none() && redis_rejection().is_none());
 
     let updated = run(&cluster, &format!("api-key update {} --ops 1", noisy.id)).await?;

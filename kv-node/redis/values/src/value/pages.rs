@@ -15,7 +15,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::codec::{Reader, put_bytes, put_number};
-use crate::errors::{CommandError, Result};
+use crate::errors::{CommandError, NOT_ADMITTED, Result};
 use crate::limits::{DATA_BYTES_MAX, LARGE_ROUND_BYTES, LOOKUP_BYTES_MAX, ROW_BYTES_MAX};
 use crate::rows::{Edit, Rows, Sort, ValueId, head_key};
 
@@ -27,9 +27,6 @@ const ROW_CAPACITY_BYTES: usize = 2560;
 
 /// The position of the byte in a page number that counts the overflow pages. They have the numbers that follow.
 const OVERFLOW_SHIFT: u32 = 48;
-
-pub(crate) const NOT_ADMITTED: &str =
-    "LOADING the node is busy with other large commands: retry, or raise its memory_budget";
 
 /// A round's row source and memory accounting.
 pub(crate) struct RowSource {

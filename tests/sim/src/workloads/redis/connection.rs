@@ -7,7 +7,7 @@
 use std::io;
 use std::time::Duration;
 
-use kv_resp::Reply;
+use kv_resp::{Reply, error_code};
 use kv_workloads::resp;
 use tokio::time::timeout;
 use turmoil::net::TcpStream;
@@ -18,7 +18,7 @@ use crate::world::World;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Words of the errors that faults may cause. A node may not yet know of an upgrade or of a new database's keyspace.
-const REFUSALS: [&str; 5] = ["LOADING", "TRYAGAIN", "clock", "feature level", "keyspace"];
+const REFUSALS: [&str; 6] = ["NOTAPPLIED", "LOADING", "TRYAGAIN", "clock", "feature level", "keyspace"];
 
 /// Why a request has no regular reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +72,9 @@ impl Connection {
         tracing::debug!(node = ?stream.peer_addr(), ?commands, ?reply);
         let Ok(Ok(reply)) = reply else { return Err(Failure::Unknown) };
         if let Reply::Error(error) = &reply {
+            if matches!(error_code(error), Some("UNKNOWN" | "PARTIAL")) {
+                return Err(Failure::Unknown);
+            }
             if !REFUSALS.iter().any(|word| error.contains(word)) {
                 self.world.violated(format!("the Redis commands {commands:?} failed: {error}"));
             }

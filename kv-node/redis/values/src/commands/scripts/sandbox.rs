@@ -20,8 +20,7 @@ use super::native::{BUFFER_BYTES_MAX, Call, Library, OUT_OF_MEMORY, ScriptRun, l
 use super::redis::{self, Refusal};
 use super::{NO_SCRIPT, json, long_strings, message_pack, numbers, replies, sha1, strings, structs};
 use crate::db::Db;
-use crate::errors::{CommandError, Result};
-use crate::value::pages::NOT_ADMITTED;
+use crate::errors::{CommandError, NOT_ADMITTED, Result};
 use crate::version::RedisVersion;
 
 /// The number of Lua instructions between timeout checks. It is small because one instruction may copy a long string.

@@ -1,0 +1,71 @@
+//! Turns the result of a request into its reply, and tells the connection's retry guard what was applied.
+//!
+//! Not here: which errors libraries may retry (`retries`).
+
+use std::borrow::Cow;
+
+use kv_resp::Reply;
+use kv_values::errors::is_refusal;
+
+use super::{Connection, InFlightRequest};
+use crate::commands::{Command, Handler};
+use crate::failure::{Failure, Result};
+
+impl Connection {
+    /// Returns whether a command that is about to start may write, and fails if it must not.
+    pub(super) fn check_write(&mut self, command: &'static Command) -> Result<bool> {
+        let is_transaction = self.transaction.run_by(command).any(|(queued, _)| queued.may_write());
+        if !is_transaction && !command.may_write() {
+            return Ok(false);
+        }
+        let database = self.settings.database;
+        if let Err(failure) = self.retries.check_write(database, || self.session.shared.node.is_standby(database)) {
+            if matches!(command.run, Handler::Exec) {
+                drop(self.transaction.close(database));
+            }
+            return Err(failure);
+        }
+        if is_transaction {
+            self.retries.note_transaction();
+        }
+        Ok(true)
+    }
+
+    /// Returns the reply to a request that has left the pipeline, if it has one.
+    #[inline]
+    pub(super) fn reply_to(&mut self, request: &InFlightRequest, result: Result<Reply>) -> Option<Reply> {
+        let reply = match result {
+            // A script may return any error after its writes, so the code alone does not identify a refusal.
+            Ok(Reply::Error(text)) if is_refusal(&text) => return Some(self.refusal(request, text)),
+            Err(Failure::Error(text)) => return Some(self.refusal(request, text)),
+            Ok(reply) => Some(reply),
+            Err(Failure::Silent) => None,
+            // A stopping node is about to close the connection, and the library can repeat a read on another node.
+            Err(Failure::MaybeApplied(text))
+                if !request.is_muted && (request.may_write || !self.session.shared.stop.is_cancelled()) =>
+            {
+                self.retries.note_unknown_outcome();
+                Some(Reply::Error(text))
+            }
+            Err(Failure::MaybeApplied(_) | Failure::Close) => {
+                self.is_dropping_replies = true;
+                None
+            }
+        };
+        if request.may_write {
+            self.retries.note_write();
+        }
+        reply
+    }
+
+    #[cold]
+    fn refusal(&mut self, request: &InFlightRequest, text: Cow<'static, str>) -> Reply {
+        // Libraries log in before they send a pipeline.
+        if request.is_muted || request.command.is_some_and(|command| matches!(command.spec.name, "auth" | "hello")) {
+            return Reply::Error(text);
+        }
+        let database = self.settings.database;
+        let is_writing = self.in_flight.iter().any(|later| later.may_write);
+        Reply::Error(self.retries.refuse(text, database, is_writing, self.session.shared.node.is_standby(database)))
+    }
+}
