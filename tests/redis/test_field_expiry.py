@@ -156,4 +156,7 @@ class FieldExpiry(unittest.TestCase):
             replication.kill()
             until(lambda: self.assertEqual(call(server, "HKEYS copied"), "stays"))
             control([standby], "replicate", "promote", "--yes")
+            # A library could repeat a write that follows READONLY on its connection.
+            until(lambda: self.assertRaises(ConnectionError, server.call, "DEL", "absent"))
+            server.reconnect()
             self.assert_one_event_each(listener, server, ["copied"])

@@ -20,7 +20,7 @@ from typing import Any
 from nodes import BINARIES, NET, WAIT_SECONDS, Node, plain_node, run, until
 from ports import grpc_port, redis_port, spare_port
 from support.large_workloads import MIB, expect, noise, number, transaction
-from support.redis_cluster import OK, connect, control, create_database, redis_cluster, transfer_leaders
+from support.redis_cluster import OK, connect, control, create_database, redis_cluster, transfer_leaders, until_written
 from support.wire import Connection, Word
 from tiers import choose, long_tier
 
@@ -224,7 +224,7 @@ class Standby(Primary):
 
     def assert_promoted(self) -> None:
         """The standby accepts writes, and has no row of the replication left."""
-        until(lambda: expect(self.copy, ["SET", "marker", "promoted"], OK))
+        until_written(self.copy, lambda: expect(self.copy, ["SET", "marker", "promoted"], OK))
         self.assertFalse("replicate:state" in control([self.standby], "-k", "redis0", "scan", "--keys-only"))
 
     def kill_replicator_after(self, watch: Job) -> str:

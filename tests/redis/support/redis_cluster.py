@@ -59,18 +59,22 @@ def reset_database(server: Connection) -> None:
     assert replies == [OK, OK], replies
 
 
-def create_database(server: Connection) -> None:
-    """Creates the selected database. Retries, because its first elections may outlast a command's timeout."""
+def until_written(server: Connection, write: Callable[[], object]) -> None:
+    """Retries a write on new connections, because one that got LOADING or READONLY accepts no write."""
 
     def attempt() -> None:
         try:
-            reset_database(server)
+            write()
         except (AssertionError, ConnectionError):
-            # After LOADING, a connection accepts no write.
             server.reconnect()
             raise
 
     until(attempt)
+
+
+def create_database(server: Connection) -> None:
+    """Creates the selected database. Retries, because its first elections may outlast a command's timeout."""
+    until_written(server, lambda: reset_database(server))
 
 
 def shards(nodes: Sequence[Node], *keyspace: str) -> list[dict[str, Any]]:
