@@ -5,6 +5,8 @@
 //!
 //! Not here: the calls and markers of an etcd keyspace that need no special treatment outside `state_machine::etcd`.
 
+use kv_proto::key_range::KeyRange;
+
 use super::{Command, EtcdOperation, Operation};
 use crate::transaction::Step;
 
@@ -81,6 +83,12 @@ impl<'a> Command<'a> {
             Form::Step(Step::Inquire | Step::Finish { .. }) => Class::Resolve,
             Form::Step(Step::Forget) => Class::Forget,
         }
+    }
+
+    /// Returns whether a shard must refuse the command because of a split or merge. A frozen shard only ends transactions.
+    #[inline]
+    pub(crate) fn has_moved(&self, range: &KeyRange, is_frozen: bool) -> bool {
+        !self.is_within(range) || is_frozen && !self.class().ends_transaction()
     }
 
     /// Returns the command's step in a cross-shard transaction, if any.

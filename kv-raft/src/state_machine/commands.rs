@@ -79,7 +79,7 @@ impl<'a> Applier<'a, '_> {
             etcd.begin_entry(place.log_id.leader_id.term, place.is_awaited);
         }
         for (command, command_index) in entry.commands.iter().zip(0..) {
-            if !command.is_within(&self.progress.range) || self.progress.frozen && !command.class().ends_transaction() {
+            if command.has_moved(&self.progress.range, self.progress.frozen) {
                 replies.push(Reply::Moved);
                 continue;
             }

@@ -73,7 +73,7 @@ impl InMemoryShard {
     /// Applies a command that commits at `now`.
     pub fn apply(&mut self, now: Timestamp, command: &Command<'_>) -> Result<Applied, DataError> {
         let mut written = Vec::new();
-        if !command.is_within(&self.range) || self.is_frozen && !command.class().ends_transaction() {
+        if command.has_moved(&self.range, self.is_frozen) {
             return Ok(Applied { reply: Reply::Moved, written });
         }
         let view = self.load(now)?;

@@ -1,8 +1,8 @@
 //! The states of the modelled cluster, and the events that lead from one to the next.
 //!
 //! A shard may execute a message while its sender waits, and from then on at any time: the message has become a *stray*,
-//! and stays in the network for ever. So messages are lost, late and repeated. The exception is a write that its sender
-//! was told is not applied. A task that is never continued has crashed.
+//! and stays in the network for ever. So messages are lost, late and repeated. The exception is a write whose
+//! response says "not applied". A task that is never continued has crashed.
 //!
 //! Any number of resolvers run, and they need no events. A resolver only adds strays, which force nothing to happen, and
 //! one that starts a round earlier can hear all that a later one can. So a state keeps the earliest resolver of each

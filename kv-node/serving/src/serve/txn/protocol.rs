@@ -62,7 +62,7 @@ impl Resolution {
     }
 }
 
-/// Converts the result of a step into the participant's answer. `is_gone` tells whether a shard was merged away.
+/// Converts the result of a step into the participant's answer. `is_gone` returns whether a shard was merged away.
 pub fn vote(step: &Request, result: Result<Response, ServiceError>, is_gone: impl Fn(ShardId) -> bool) -> Vote {
     match result {
         Ok(Response::Participate(answer)) => Ok(answer),

@@ -105,7 +105,7 @@ impl Server {
         let parts = parts::divide(batch, |key| space.encode(key), |key| Some(view.shard_of_key(key)?.id()))?;
         let shards: Vec<_> = parts.iter().map(|(shard, _)| *shard).collect();
         let participants = encode_participants(&[&shards[..], &[STAGED_MARKER]].concat());
-        // The client id already tells the attempts apart, so the name adds only the expiry.
+        // The client id already distinguishes the attempts, so the name adds only the expiry.
         let now = self.shared.clock.stamp().ok_or_else(no_time)?;
         let attempt = self.names_attempts().then(|| Attempt::starting(now, 0));
         let transaction = TransactionRef::staged(ClientId(rand::random()), attempt, shards);
