@@ -320,6 +320,11 @@ impl Context {
     async fn create_keyspace(&self, args: &CreateArgs) -> Result<Exit, Failure> {
         let mut split_keys = args.split.iter().map(|key| self.key(key)).collect::<Result<Vec<_>, _>>()?;
         split_keys.sort();
+        if let [only] = &args.split[..]
+            && only.contains(',')
+        {
+            self.output.note(&format!("{only:?} is one split point: repeat --split for each further one"));
+        }
         let shards = if split_keys.is_empty() { args.shards } else { u32::try_from(split_keys.len() + 1).unwrap_or(0) };
         let fast_failover = args.fast_failover.map(FastFailoverArg::is_on);
         self.check_failover_level(fast_failover).await?;
