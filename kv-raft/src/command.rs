@@ -135,6 +135,41 @@ pub enum Expiry {
         /// The user's id.
         owner: u64,
     },
+    /// Like [`Expiry::OwnedLease`], in an [`Operation::Expire`] of a key that the leader knows to be a lease. The
+    /// operation then conflicts only with write locks. Not for steps of cross-shard transactions. Requires feature level
+    /// [`kv_proto::levels::LEASE_GUARDS`].
+    Renewal {
+        /// The lease's TTL in milliseconds.
+        ms: u64,
+        /// The user's id, or [`NO_OWNER`].
+        owner: u64,
+    },
+}
+
+impl Expiry {
+    /// Returns the TTL in milliseconds and the user, if the expiry makes its key a lease.
+    #[must_use]
+    pub fn of_lease(self) -> Option<(u64, u64)> {
+        match self {
+            Self::Lease(ms) => Some((ms, NO_OWNER)),
+            Self::OwnedLease { ms, owner } | Self::Renewal { ms, owner } => Some((ms, owner)),
+            Self::After(_) | Self::At(_) | Self::With(_) => None,
+        }
+    }
+}
+
+/// What a leader has found out about the leases to which a command attaches keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum LeaseStatus {
+    /// All of them existed after the shard had reached this timestamp.
+    AliveAfter(Timestamp),
+    /// This one has ended.
+    Ended(LeaseId),
+}
+
+impl LeaseStatus {
+    /// The leader has read none of them.
+    pub const UNREAD: Self = Self::AliveAfter(Timestamp(0));
 }
 
 /// The owner of a lease that belongs to no user.
@@ -325,6 +360,9 @@ pub enum Operation<'a> {
     /// An [`Operation::Step`] that applies only to one attempt. Requires feature level
     /// [`kv_proto::levels::NAMED_ATTEMPTS`].
     StepOf(Attempt, Step<'a>),
+    /// Keeps the command from attaching an existing key to a lease that may have ended (`state_machine::leases`). Must
+    /// be the last operation. Requires feature level [`kv_proto::levels::LEASE_GUARDS`].
+    CheckLeases(LeaseStatus),
 }
 
 impl<'a> Operation<'a> {
@@ -362,7 +400,20 @@ impl<'a> Operation<'a> {
             | Self::HeldBy { .. }
             | Self::Unpin { .. }
             | Self::Ingest
+            | Self::CheckLeases(_)
             | Self::Etcd(_) => None,
+        }
+    }
+
+    /// Returns the key and the lease, if the operation attaches to a lease a key that may already exist.
+    #[must_use]
+    pub fn attachment(&self) -> Option<(&'a [u8], LeaseId)> {
+        if let Self::PutUntil { key, expiry: Expiry::With(lease), .. }
+        | Self::Expire { key, expiry: Some(Expiry::With(lease)) } = *self
+        {
+            Some((key, lease))
+        } else {
+            None
         }
     }
 

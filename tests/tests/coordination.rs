@@ -3,6 +3,8 @@
 mod consumers;
 mod jobs;
 mod lease_expiry;
+mod lease_outages;
 mod lease_owners;
+mod lease_takeovers;
 mod leases;
 mod locks;

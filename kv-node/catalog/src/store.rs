@@ -121,6 +121,8 @@ async fn propose(replica: &Replica, base: &Records, change: &Change) -> Result<u
         | Reply::Moved
         | Reply::Etcd { .. }
         | Reply::NotOwner { .. }
+        | Reply::LeaseUnconfirmed
+        | Reply::LeaseEnded(_)
         | Reply::ClockAhead { .. } => Err(StoreError::Refused("the catalog's commands carry no session".into())),
     }
 }

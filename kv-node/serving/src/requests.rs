@@ -30,6 +30,8 @@ mod commands;
 pub mod encryption;
 pub mod reserve;
 pub mod copies;
+pub mod attachments;
+pub mod renewals;
 pub mod lease_access;
 pub mod lease_use;
 pub mod local;
@@ -64,7 +66,7 @@ use kv_raft::clock::Clock;
 use kv_raft::command::{Condition, Operation, Reply, Versioned};
 use kv_raft::transaction::Prepared;
 
-pub use self::commands::command;
+pub use self::commands::{Encoding, command};
 pub use self::page_patches::PageEncoding;
 use crate::requests::convert::{
     condition, condition_bytes, entry_bytes, expiry, key_value, level_of, level_of_condition, put,
@@ -484,8 +486,9 @@ pub fn response(
             Err(internal("a plain write received the reply to an increment or an add", Outcome::Unknown))
         }
         Reply::SessionsFull => Err(overloaded("the shard's table of sessions")),
-        // After either reply, the leader proposes the command again with whole values.
-        Reply::Locked | Reply::PatchOutdated => Err(errors::locked(shard)),
+        // The leader then reads the command's leases, and proposes it again with whole values.
+        Reply::Locked | Reply::PatchOutdated | Reply::LeaseUnconfirmed => Err(errors::locked(shard)),
+        Reply::LeaseEnded(lease) => Err(attachments::ended(lease)),
         Reply::Prepared(prepared) => {
             write.transaction_reply(header, TransactionReply::Prepared(prepared)).ok_or_else(no_step)
         }

@@ -11,6 +11,7 @@
 //! (`requests::local`).
 
 mod admit;
+mod attachments;
 mod counters;
 mod delete_range;
 mod etcd;
@@ -52,6 +53,7 @@ use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
+use kv_raft::command::LeaseStatus;
 use kv_raft::panic_failpoint;
 use kv_raft::replica::{ProposeResult, ProposeResults, Replica, ResultSlot};
 use tokio::time::Instant;
@@ -66,7 +68,7 @@ pub use self::txn::protocol;
 use self::txn::resolve::Coordinator;
 use self::txn::wait::Waiter;
 use crate::requests::lease_access::LeaseCheck;
-use crate::requests::{self, Keys, PageEncoding, local};
+use crate::requests::{self, Encoding, Keys, PageEncoding, local, renewals};
 
 /// Serves a node's key-value requests. Cheap to clone.
 #[derive(Clone)]
@@ -222,11 +224,11 @@ impl Server {
             Ok(_) => return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new()))),
             Err(error) => return ControlFlow::Break(self.failed(&call, error)),
         };
+        renewals::hold(&self.local(&target, call.admission.deadline), &call.request, &keys);
         if requests::counters::has_adds(&call.request) {
             return ControlFlow::Continue(PendingCall::Runs(self.add_locally(call, target, keys)));
         }
-        match propose(&self.local(&target, call.admission.deadline), &call.request, &keys, PageEncoding::Patches, slot)
-        {
+        match propose(&self.local(&target, call.admission.deadline), &call.request, &keys, Encoding::FIRST, slot) {
             Ok(()) => ControlFlow::Continue(PendingCall::Proposed(Write { call, target })),
             Err(error) => self.refused(call, error).map_continue(PendingCall::Runs),
         }
@@ -245,7 +247,8 @@ impl Server {
     /// Returns a future that applies an unblocked write with adds, without routing it again.
     fn add_locally(&self, call: AdmittedRequest, target: LocalTarget, keys: Keys) -> RequestFuture<'_> {
         Box::pin(async move {
-            let result = self.add_to_counters(target, &call.request, keys, call.admission.deadline).await;
+            let result =
+                self.add_to_counters(target, &call.request, keys, LeaseStatus::UNREAD, call.admission.deadline).await;
             match self.complete(call, result) {
                 ControlFlow::Break(served) => served,
                 ControlFlow::Continue(running) => running.await,
@@ -482,24 +485,29 @@ impl Server {
         if let Some(response) = self.accept_heartbeat(request) {
             return Ok(response);
         }
+        renewals::hold(&call, request, keys);
         if pacing::is_paced(target, request) {
             Box::pin(self.pace(target, request, deadline)).await?;
         }
         let mut waiter = Waiter::default();
-        let mut pages = PageEncoding::Patches;
+        let mut encoding = Encoding::FIRST;
+        let mut first_retry = None;
         loop {
             self.wait(target, request, keys, deadline, &mut waiter).await?;
             let result = if requests::counters::has_adds(request) {
-                Box::pin(self.add_to_counters(target.clone(), request, keys.clone(), deadline)).await
+                Box::pin(self.add_to_counters(target.clone(), request, keys.clone(), encoding.leases, deadline)).await
             } else {
                 let answers = ProposeResults::default();
-                propose(&call, request, keys, pages, answers.slot(0))?;
+                propose(&call, request, keys, encoding, answers.slot(0))?;
                 response(&call, request, answers.only().await)
             };
             match result {
-                // Another transaction locked a key after the wait, or another write outdated a patch.
+                // Another transaction locked a key after the wait, another write outdated a patch, or the write
+                // takes a key over for a lease.
                 Err(ServiceError::Locked { .. }) if Instant::now() < deadline => {
-                    pages = PageEncoding::Whole;
+                    let leases = Box::pin(self.lease_status(&call, request, first_retry)).await?;
+                    first_retry.get_or_insert_with(Instant::now);
+                    encoding = Encoding { pages: PageEncoding::Whole, leases };
                     tokio::task::yield_now().await;
                 }
                 answer => {

@@ -1,6 +1,7 @@
 //! The replies that applying commands returns. They are not stored in the log.
 
 use bytes::Bytes;
+use kv_proto::ids::LeaseId;
 use kv_proto::pb::etcd::shard;
 use kv_proto::timestamp::Timestamp;
 
@@ -100,6 +101,11 @@ pub enum Reply {
         /// The encoded key of that condition.
         key: Bytes,
     },
+    /// The command would attach an existing key to a lease, and its [`Operation::CheckLeases`] is older than that key.
+    /// Nothing was applied or recorded in the session.
+    LeaseUnconfirmed,
+    /// Like [`Reply::LeaseUnconfirmed`], but the leader has found that this lease has ended.
+    LeaseEnded(LeaseId),
 }
 
 impl Reply {
@@ -124,6 +130,8 @@ impl Reply {
             | Self::Aborted
             | Self::ClockAhead { .. }
             | Self::NotOwner { .. }
+            | Self::LeaseUnconfirmed
+            | Self::LeaseEnded(_)
             | Self::Moved => None,
         }
     }

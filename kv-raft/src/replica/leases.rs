@@ -1,7 +1,11 @@
 //! Expires client leases: the leader deletes unrenewed leases and their attached keys through the Raft log.
 //!
-//! Leases run on the shard's session clock, which each log entry advances by at most ten seconds. An outage therefore
-//! does not expire the lease of an owner that returns, and a new leader adds only enough time for a renewal. While
+//! Time in which a renewal could not be served does not count against the lease's owner (docs/adr/0120). The leader
+//! measures that time, and needs no list of its causes:
+//! - its lease clock stands still while the shard as a whole serves no renewals;
+//! - a renewal that has reached the leader holds its lease, even if it then waits or fails.
+//!
+//! The stored deadlines are on the shard's session clock, from which a new leader takes each lease's remaining time. While
 //! leases exist, the leader proposes no-ops to keep that clock running.
 //!
 //! The leases of an etcd keyspace are paused while it is closed to its clients, who cannot renew them.
@@ -18,24 +22,22 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use kv_proto::ids::LeaseId;
-use kv_proto::levels::{ETCD_COPIES, LEASES};
+use kv_proto::levels::{ETCD_COPIES, LEASE_GUARDS, LEASES};
 use kv_proto::pb::etcd::shard::Call;
 use kv_proto::timestamp::Timestamp;
 
 use super::{ProposeError, Replica};
 use crate::blocking::spawn_blocking;
-use crate::command::{EncodedCommand, EtcdOperation, LEASED, Operation};
-use crate::data_engine::Revisions;
+use crate::command::{EncodedCommand, EtcdOperation, Expiry, LEASED, Operation};
+use crate::data_engine::session_clock::{STEP_MAX_MS, SessionTime};
+use crate::data_engine::{PendingRenewal, Revisions};
 use crate::tasks::SpawnBoxed as _;
 
 /// The maximum interval between entries while leases exist. The session clock counts at most ten seconds per entry.
 const TICK_MS: u64 = 8_000;
 
-/// No lease expires for this long after an election or a forward step of the time, which owners could not foresee.
-const RENEWAL_GRACE_PERIOD: Duration = Duration::from_secs(5);
-
-/// The node's time was stepped if it gains more than this on the monotonic clock between two checks.
-const TIME_GAIN_MAX: Duration = Duration::from_secs(1);
+/// A shard whose no-op has waited for this long serves no renewals. A slow shard thus counts about this much per commit.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The most keys that one command deletes: 100,000 keys take 49 commits, and other writes wait for one command at most.
 const COMMAND_KEYS_MAX: usize = 2048;
@@ -64,32 +66,26 @@ pub(super) struct EtcdState {
     paused_until_ms: u64,
 }
 
-/// Tracks the [`RENEWAL_GRACE_PERIOD`] of a leader.
+/// What a replica has observed of its shard's ability to serve renewals.
 #[derive(Debug)]
-pub(super) struct RenewalGrace {
-    began: Instant,
+pub(super) struct Availability {
+    /// The last check at which the shard was available, under any leader. None after a restart.
+    last_available: Option<Instant>,
     /// The Raft term at the last check. A replica can lose and regain its leadership between two checks.
     term: u64,
-    /// The monotonic clock at the last check.
-    checked: Instant,
-    /// The node's time at the last check.
-    checked_ms: u64,
+    /// When the first no-op since the last successful one was proposed.
+    probing_since: Option<Instant>,
 }
 
-impl RenewalGrace {
-    fn begin(now: Instant, time_ms: u64, term: u64) -> Self {
-        Self { began: now, term, checked: now, checked_ms: time_ms }
+impl Availability {
+    pub(super) fn new(is_new_replica: bool) -> Self {
+        Self { last_available: is_new_replica.then(Instant::now), term: 0, probing_since: None }
     }
 
-    /// Returns whether the period is over. It begins again in a new term, and after a forward step of the time.
-    fn is_over(&mut self, now: Instant, time_ms: u64, term: u64) -> bool {
-        let advance = Duration::from_millis(time_ms.saturating_sub(self.checked_ms));
-        if std::mem::replace(&mut self.term, term) != term || advance > now.duration_since(self.checked) + TIME_GAIN_MAX
-        {
-            self.began = now;
-        }
-        (self.checked, self.checked_ms) = (now, time_ms);
-        now.duration_since(self.began) >= RENEWAL_GRACE_PERIOD
+    /// Returns how much of the session clock's time the latest outage may have consumed.
+    fn outage_ms(&self) -> u64 {
+        let outage = self.last_available.map_or(Duration::MAX, |available| available.elapsed());
+        u64::try_from(outage.as_millis()).unwrap_or(u64::MAX).min(STEP_MAX_MS)
     }
 }
 
@@ -130,17 +126,70 @@ impl Replica {
         has_opened.then(|| EncodedCommand::etcd(&Call::default(), catalog.generation))
     }
 
-    /// Starts expiring leases if this replica leads and any are due.
+    /// Checks whether the shard serves renewals, and starts expiring leases if this replica leads and any are due.
     pub(super) fn consider_leases(&self, now: Timestamp) {
         if !self.is_leader() || self.context.data.level() < LEASES {
             self.leased.forget();
+            if self.leader_silence() < self.context.timing.election_max {
+                self.availability.lock().last_available = Some(Instant::now());
+            }
             return;
         }
-        if self.leased.is_known() && !self.is_due(now) || self.ends_leases.swap(true, Ordering::AcqRel) {
-            return;
+        if self.leased.is_known() {
+            self.leased.check(Instant::now(), self.check_availability());
+            if !self.is_due(now) {
+                return;
+            }
         }
-        if let Some(replica) = self.arc() {
+        if !self.ends_leases.swap(true, Ordering::AcqRel)
+            && let Some(replica) = self.arc()
+        {
             self.tasks.spawn_boxed(replica.end_leases());
+        }
+    }
+
+    /// Returns whether this leader can serve renewals.
+    fn check_availability(&self) -> bool {
+        let is_open = !self.leased.has_leases() || self.is_open() && self.reaches_majority();
+        let term = self.leader().map_or(0, |leader| leader.term);
+        let mut availability = self.availability.lock();
+        let is_stuck = availability.probing_since.is_some_and(|since| since.elapsed() >= PROBE_TIMEOUT);
+        let is_available = std::mem::replace(&mut availability.term, term) == term && is_open && !is_stuck;
+        if is_available {
+            availability.last_available = Some(Instant::now());
+        }
+        is_available
+    }
+
+    /// Returns false while a merge or the state of an etcd keyspace refuses all renewals.
+    fn is_open(&self) -> bool {
+        let etcd_state = *self.etcd_state.lock();
+        let is_refused = |etcd: EtcdState| etcd.is_closed || self.context.clock.millis_or_wall() < etcd.paused_until_ms;
+        !self.is_frozen() && !etcd_state.is_some_and(is_refused)
+    }
+
+    /// Keeps a lease from ending while its renewal waits, and afterwards if the renewal fails.
+    pub fn hold_lease(&self, renewal: PendingRenewal<'_>) {
+        self.leased.hold(renewal, Instant::now());
+    }
+
+    /// Lets the renewals among the operations of a write pass the read locks of transactions. A renewal changes nothing
+    /// that a transaction can depend on.
+    #[inline]
+    pub fn mark_renewals(&self, operations: &mut [Operation<'_>]) {
+        if self.is_unlocked()
+            || self.context.data.level() < LEASE_GUARDS
+            || operations.first().is_some_and(Operation::is_step)
+        {
+            return;
+        }
+        for operation in operations {
+            if let Operation::Expire { key, expiry: Some(expiry) } = operation
+                && let Some((ms, owner)) = expiry.of_lease()
+                && self.leased.is_lease(key)
+            {
+                *expiry = Expiry::Renewal { ms, owner };
+            }
         }
     }
 
@@ -152,28 +201,21 @@ impl Replica {
         self.ends_leases.load(Ordering::Acquire) || !self.leased.is_known_to_be_empty()
     }
 
-    /// Returns whether a lease has expired, a pause must begin or end, or the session clock needs an entry.
+    /// Returns whether a lease has expired, a pause must begin or end, or a no-op is needed: for the session clock, or to
+    /// find out whether the commands in the queue make progress.
     fn is_due(&self, now: Timestamp) -> bool {
         let clock = || self.view().map(|view| view.session_clock());
-        if self.pause_or_resume().is_some() {
+        if self.pause_or_resume().is_some() || self.availability.lock().probing_since.is_some() {
             return true;
         }
         self.leased.has_leases()
             && !self.has_paused_leases()
             && clock().is_ok_and(|clock| {
-                let is_over = || self.may_expire() && !self.leased.ended(clock.at(now).0).is_empty();
                 // The absolute difference also covers a last entry from a leader whose clock was ahead.
-                now.millis().abs_diff(clock.last_stamp()) >= TICK_MS || is_over()
+                now.millis().abs_diff(clock.last_stamp()) >= TICK_MS
+                    || !self.proposals.is_idle()
+                    || !self.leased.ended(clock.at(now)).is_empty()
             })
-    }
-
-    /// Returns whether clients have had time to renew their leases with this leader.
-    fn may_expire(&self) -> bool {
-        let Some(leader) = self.leader() else { return false };
-        let mut grace = self.renewal_grace.lock();
-        grace
-            .as_mut()
-            .is_some_and(|grace| grace.is_over(Instant::now(), self.context.clock.millis_or_wall(), leader.term))
     }
 
     /// Returns the remaining milliseconds of a lease whose deadline on the session clock is `until`.
@@ -186,33 +228,37 @@ impl Replica {
     async fn end_leases(self: Arc<Self>) {
         let ended = self.stopping.run_until_cancelled(self.end_some()).await;
         tracing::debug!(shard = %self.shard, ?ended, "checked leases for expiry");
-        if !matches!(ended, Some(Ok(()))) {
-            self.leased.forget();
-        }
         self.ends_leases.store(false, Ordering::Release);
+    }
+
+    /// Loads the index of leases and attached keys.
+    async fn load_leases(&self) -> Option<()> {
+        let outage_ms = {
+            let mut availability = self.availability.lock();
+            availability.term = self.leader().map_or(0, |leader| leader.term);
+            availability.probing_since = None;
+            availability.outage_ms()
+        };
+        self.leased.begin();
+        let view = self.view().ok()?;
+        let now = view.session_clock().at(Timestamp::from_millis(self.context.clock.millis_or_wall()));
+        let found = spawn_blocking(move || view.leased()).await.ok()?.ok()?;
+        self.leased.found(found, SessionTime(now.0.saturating_sub(outage_ms)));
+        Some(())
     }
 
     async fn end_some(&self) -> Result<(), ProposeError> {
         let view = || self.view().map_err(|_| ProposeError::Stopped);
         if !self.leased.is_known() {
-            let term = self.leader().map_or(0, |leader| leader.term);
-            *self.renewal_grace.lock() =
-                Some(RenewalGrace::begin(Instant::now(), self.context.clock.millis_or_wall(), term));
-            self.leased.begin();
-            let view = view()?;
-            let Ok(Ok(found)) = spawn_blocking(move || view.leased()).await else { return Err(ProposeError::Stopped) };
-            self.leased.found(found);
-            return Ok(());
+            return self.load_leases().await.ok_or(ProposeError::Stopped).inspect_err(|_| self.leased.forget());
         }
         if let Some(command) = self.pause_or_resume() {
             return self.propose(command).await.map(drop);
         }
+        self.availability.lock().probing_since.get_or_insert_with(Instant::now);
         self.propose_nothing().await?;
-        let ended = self.leased.ended(view()?.session_clock().now().0);
-        // Checked second, so that it sees every step that has reached the session clock.
-        if !self.may_expire() {
-            return Ok(());
-        }
+        self.availability.lock().probing_since = None;
+        let ended = self.leased.ended(view()?.session_clock().now());
         // The state machine skips leases that were renewed meanwhile or are locked by a transaction.
         let operations: Vec<_> = ended.iter().map(|key| Operation::Collect { key, expired: LEASED }).collect();
         if view()?.revision().is_none() {
@@ -281,28 +327,6 @@ mod tests {
     use kv_proto::limits::KEY_BYTES_MAX;
 
     use super::*;
-
-    #[test]
-    fn within_a_term_only_a_forward_step_of_the_time_restarts_the_grace_period() {
-        let start = Instant::now();
-        for (step_ms, restarts) in [(0, false), (1000, false), (-31_000, false), (1001, true), (31_000, true)] {
-            let mut grace = RenewalGrace::begin(start, 0, 1);
-            let mut is_over = |elapsed_ms: u64, offset_ms: i64| {
-                grace.is_over(start + Duration::from_millis(elapsed_ms), elapsed_ms.saturating_add_signed(offset_ms), 1)
-            };
-            assert_eq!([4999, 5000].map(|elapsed_ms| is_over(elapsed_ms, 0)), [false, true]);
-            let after_step = [60_000, 64_999, 65_000].map(|elapsed_ms| is_over(elapsed_ms, step_ms));
-            assert_eq!(after_step, [!restarts, !restarts, true], "a step of {step_ms} ms");
-        }
-    }
-
-    #[test]
-    fn a_leader_that_is_elected_again_between_two_checks_restarts_the_grace_period() {
-        let start = Instant::now();
-        let mut grace = RenewalGrace::begin(start, 0, 1);
-        let is_over = |(elapsed_ms, term)| grace.is_over(start + Duration::from_millis(elapsed_ms), elapsed_ms, term);
-        assert_eq!([(5000, 1), (5400, 3), (10_399, 3), (10_400, 3)].map(is_over), [true, false, false, true]);
-    }
 
     #[test]
     fn a_command_that_deletes_leased_keys_is_bounded_in_keys_and_bytes() {

@@ -166,8 +166,7 @@ pub struct Replica {
     ends_leases: AtomicBool,
     builds_key_index: AtomicBool,
     releases: parking_lot::Mutex<leases::ReleaseQueue>,
-    /// None until this replica first tracks leases as the leader.
-    renewal_grace: parking_lot::Mutex<Option<leases::RenewalGrace>>,
+    availability: parking_lot::Mutex<leases::Availability>,
     /// None outside etcd keyspaces.
     etcd_state: parking_lot::Mutex<Option<leases::EtcdState>>,
     retention: DesiredRetention,
@@ -261,7 +260,7 @@ impl Replica {
             ends_leases: AtomicBool::new(false),
             builds_key_index: AtomicBool::new(false),
             releases: parking_lot::Mutex::default(),
-            renewal_grace: parking_lot::Mutex::default(),
+            availability: parking_lot::Mutex::new(leases::Availability::new(is_new)),
             etcd_state: parking_lot::Mutex::default(),
             retention: DesiredRetention::default(),
             durable: AtomicU64::new(record.applied.map_or(0, |applied| applied.index)),

@@ -134,6 +134,16 @@ impl Replica {
         has_asked || !has_majority(membership, is_heard)
     }
 
+    /// Returns whether the nodes of a majority of the voters are alive. Unlike [`Replica::lacks_quorum`], this may be
+    /// wrong either way, but it notices an outage sooner.
+    pub(super) fn reaches_majority(&self) -> bool {
+        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
+        let membership = membership.membership();
+        has_majority(membership, |voter| {
+            node_of(membership, voter).is_some_and(|node| self.context.transport.alive(node))
+        })
+    }
+
     fn is_heard(&self, node: NodeId, within: Duration) -> bool {
         let transport = &self.context.transport;
         node == transport.node() || transport.last_heard(node).is_some_and(|heard| heard < within)

@@ -196,6 +196,8 @@ impl KeptReply {
             | Reply::ClockAhead { .. }
             | Reply::Moved
             | Reply::Etcd { .. }
+            | Reply::LeaseUnconfirmed
+            | Reply::LeaseEnded(_)
             | Reply::NotOwner { .. } => None,
         }
     }

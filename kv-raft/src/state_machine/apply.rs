@@ -183,6 +183,7 @@ fn may_be_slow(command: &Command<'_>) -> bool {
                 | Operation::Patch { .. }
                 | Operation::Collect { .. }
                 | Operation::Ingest
+                | Operation::CheckLeases(_)
                 | Operation::Step(_)
                 | Operation::StepOf(..)
                 | Operation::Etcd(EtcdOperation::Call { is_small: true, .. })
@@ -383,7 +384,7 @@ impl Core {
         self.engine.record_copies(&replica_state, copies);
         first_expiry.into_iter().for_each(|expires| replica_state.expiries.came(expires));
         self.engine.lease_ends().record(&leased);
-        replica_state.leased.came(leased);
+        replica_state.leased.came(leased, self.sessions.clock().now());
         if let Some(checked) = quarantined {
             replica_state.quarantine(checked);
         }

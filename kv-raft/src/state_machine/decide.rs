@@ -23,7 +23,7 @@ use kv_proto::timestamp::Timestamp;
 
 use super::session::{Admission, Outcome, Sessions, StoredReply};
 use super::transactions::Transactions;
-use super::{counter, steps};
+use super::{counter, leases, steps};
 use crate::admin_command::{PinHolder, PinId};
 use crate::command::{
     Command, Condition, Expected, Expiry, FINGERPRINT_BYTES, Form, KeyRevisions, LEASED, Lifetime, NO_OWNER, Operation,
@@ -138,7 +138,7 @@ fn decide_write<'a, V: View>(view: &V, commit: Timestamp, command: &Command<'a>)
         Some(Admission::Repeated(Outcome::Refused)) => true,
         Some(Admission::Fresh) | None => false,
     };
-    if view.transactions().lock_out(command) {
+    if view.transactions().lock_out(command) || leases::converts_locked_key(view, command)? {
         return Ok(Decision { reply: Reply::Locked, edits: Vec::new() });
     }
     if let Some(denial) = denial(view, commit, &command.conditions)? {
@@ -158,6 +158,9 @@ fn decide_write<'a, V: View>(view: &V, commit: Timestamp, command: &Command<'a>)
     if was_refused {
         // The client may have seen the refusal, so the retry must not apply even though its conditions now hold.
         return Ok(unchanged(Reply::Aborted, None));
+    }
+    if let Some(reply) = leases::check_attachments(view, commit, command)? {
+        return Ok(Decision { reply, edits: Vec::new() });
     }
     if command.operations.iter().any(|operation| matches!(operation, Operation::Patch { .. })) {
         // `patches` has turned them into puts, unless another write has replaced a base.
@@ -282,6 +285,7 @@ pub(super) fn operate_as_of<'a, V: View>(
             | Operation::Since { .. }
             | Operation::HeldBy { .. }
             | Operation::Otherwise
+            | Operation::CheckLeases(_)
             | Operation::Ingest => {}
         }
     }
@@ -355,7 +359,7 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
             Expiry::After(ms) => Lifetime::At(within_time(self.commit.millis().saturating_add(ms))),
             Expiry::At(ms) => Lifetime::At(within_time(ms)),
             Expiry::Lease(ms) => Lifetime::Lease { until: self.session_time().saturating_add(ms), owner: NO_OWNER },
-            Expiry::OwnedLease { ms, owner } => {
+            Expiry::OwnedLease { ms, owner } | Expiry::Renewal { ms, owner } => {
                 Lifetime::Lease { until: self.session_time().saturating_add(ms), owner }
             }
             Expiry::With(lease) => Lifetime::With(lease),

@@ -142,6 +142,7 @@ impl<'c, 's> Footprint<'c, 's> {
                 | Operation::HeldBy { .. }
                 | Operation::Unpin { .. }
                 | Operation::Assume(_)
+                | Operation::CheckLeases(_)
                 | Operation::Ingest => 0,
             };
         }

@@ -28,6 +28,7 @@ mod footprint;
 mod history;
 #[cfg(feature = "model")]
 pub mod in_memory;
+mod leases;
 mod overlay;
 mod patches;
 mod range_deletion;

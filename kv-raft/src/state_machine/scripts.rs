@@ -9,7 +9,8 @@
 //! - expiry: `ttl=MILLIS` applies to later puts, `expire=K` sets it (or removes it without `ttl`), and
 //!   `collect.K=MILLIS` removes an expired key;
 //! - leases: after `lease=MILLIS` a put creates a lease, which `expire=K` renews and `collect.K=lease` ends. After
-//!   `with=N` a put attaches its key to lease N, and `release.K=N` deletes that key;
+//!   `with=N` a put attaches its key to lease N, and `release.K=N` deletes that key. `renewal=MILLIS`
+//!   makes a renewal pass read locks. `alive_after=TIMESTAMP` and `ended=N` report the leases of the attached keys;
 //! - lease owners: `lease.USER=MILLIS` creates a user's leases, and `own.K=USER` and `own_or_unowned.K=USER` require
 //!   that owner.
 //!
@@ -38,7 +39,7 @@ use super::session::{Outcome, Sessions};
 use super::steps::finish;
 use super::transactions::{Finish, Transactions};
 use crate::command::{
-    Command, Condition, Expected, Expiry, LEASED, Lifetime, NO_OWNER, Operation, Reply, SessionTag, Sums,
+    Command, Condition, Expected, Expiry, LEASED, LeaseStatus, Lifetime, NO_OWNER, Operation, Reply, SessionTag, Sums,
 };
 use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{RowValue, TransactionRecord};
@@ -167,6 +168,11 @@ impl Model {
                     command.conditions.push(condition(expected));
                 }
                 "with" => expiry = Some(Expiry::With(LeaseId(value.parse()?))),
+                "renewal" => expiry = Some(Expiry::Renewal { ms: value.parse()?, owner: NO_OWNER }),
+                "alive_after" => {
+                    command.operations.push(Operation::CheckLeases(LeaseStatus::AliveAfter(parse_stamp(value)?)));
+                }
+                "ended" => command.operations.push(Operation::CheckLeases(LeaseStatus::Ended(LeaseId(value.parse()?)))),
                 "release" => {
                     command.operations.push(Operation::Release { key, lease: LeaseId(value.parse()?) });
                 }
@@ -261,6 +267,8 @@ impl Model {
             Reply::Outdated => writeln!(out, "outdated"),
             Reply::SessionStale => writeln!(out, "session is stale"),
             Reply::SessionsFull => writeln!(out, "sessions are full"),
+            Reply::LeaseUnconfirmed => writeln!(out, "its leases must be read"),
+            Reply::LeaseEnded(lease) => writeln!(out, "lease {lease} has ended"),
             Reply::Locked => writeln!(out, "locked"),
             Reply::PatchOutdated => writeln!(out, "patch outdated"),
             Reply::Prepared(Prepared { commit, otherwise: false, deleted, .. }) => {
@@ -453,6 +461,11 @@ fn a_key_expires_permanently_once_log_time_reaches_its_expiry() {
 #[test]
 fn a_lease_that_is_not_renewed_expires_together_with_its_keys() {
     run("leases");
+}
+
+#[test]
+fn a_renewal_passes_read_locks_and_an_ended_lease_takes_over_no_key() {
+    run("lease_guards");
 }
 
 #[test]

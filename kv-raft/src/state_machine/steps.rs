@@ -10,10 +10,10 @@
 use kv_proto::ids::Sequence;
 use kv_proto::timestamp::Timestamp;
 
-use super::counter;
 use super::decide::{Decision, Edit, View, denial, operate, operate_as_of, refusal, snapshot_pin};
 use super::session::{Admission, Outcome, StoredReply};
 use super::transactions::Finish;
+use super::{counter, leases};
 use crate::command::{Command, EncodedCommand, Operation, Reply, SessionTag};
 use crate::data_engine::TransactionRecord;
 use crate::transaction::{Attempt, Commit, PRIMARY_PART, Prepared, Step, decode_participants, is_staged};
@@ -78,6 +78,7 @@ fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
                 | Operation::Since { .. }
                 | Operation::HeldBy { .. }
                 | Operation::Assume(_)
+                | Operation::CheckLeases(_)
                 | Operation::Add { .. }
         )
     };
@@ -163,6 +164,9 @@ fn prepare<'a, V: View>(
         && let Some(decision) = counter::check_adds(view, commit, command)?
     {
         return Ok(decision);
+    }
+    if let Some(reply) = leases::check_attachments(view, commit, command)? {
+        return Ok(unchanged(reply));
     }
     if commit > latest {
         return Ok(unchanged(Reply::ClockAhead { commit }));

@@ -25,7 +25,7 @@ const DELETED_WITHIN: Duration = Duration::from_secs(3);
 /// A new leader expires no lease for this long.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// The most time that a lease loses through an outage.
+/// The most that an outage takes from the stored remaining time of a lease. The next leader gives it back.
 const OUTAGE_COST: Duration = Duration::from_secs(10);
 
 /// Enough keys to span several shards.
@@ -129,7 +129,7 @@ async fn keys_of_several_shards_live_as_long_as_their_lease() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outage_shortens_a_lease_by_only_a_few_seconds() -> Result<()> {
+async fn an_outage_of_all_nodes_neither_ends_nor_resets_a_lease() -> Result<()> {
     const LONG: Duration = Duration::from_secs(16);
     const HOUR: Duration = Duration::from_secs(3600);
     let mut cluster = Cluster::of_three().await?;
@@ -174,8 +174,9 @@ async fn an_outage_shortens_a_lease_by_only_a_few_seconds() -> Result<()> {
         listed.iter().all(|one| one.id == kept.id() || one.left + LONG / 2 < one.ttl),
         "the restart reset a lease's remaining time: {listed:?}"
     );
-    let deadline = LONG - OUTAGE_COST + GRACE + DELETED_WITHIN;
+    let deadline = LONG + DELETED_WITHIN;
     println!("the keys were deleted {:?} after the outage", await_deleted(&client, deadline).await?);
+    ensure!(uptime() + Duration::from_secs(1) >= LONG, "a lease of {LONG:?} ended after {:?} of uptime", uptime());
     let is_there = client.get("kept").await?.is_some();
     let is_alive = kept.is_alive();
     ensure!(is_alive || !kv_tier::is_long(), "a lease expired although its owner reconnected in time");

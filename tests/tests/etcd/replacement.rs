@@ -312,11 +312,14 @@ async fn a_pause_without_a_swap_expires_and_then_allows_no_swap() -> Result<()> 
     let client = cluster.client().await?;
     let admin = client.admin().latest();
     let [pause, swap] = stage(&client).await?;
+    // The pause is longer than this lease.
+    let lease = etcd.call(pb::LeaseGrantRequest { ttl: 5, id: 0 }).await?.id;
     let paused = admin.update_keyspace(pause).await?.keyspace.and_then(|store| store.etcd).context("no store")?;
     let end = UNIX_EPOCH + Duration::from_millis(paused.paused_until_ms);
 
     let etcd = connect(&cluster, 1).await?;
     ensure!(end > UNIX_EPOCH && SystemTime::now() >= end, "a read was served during the pause");
+    ensure!(etcd.keep_alive(lease).await?.receive().await?.ttl > 0, "a lease ended during the pause");
     let refusal = admin.update_keyspace(swap).await.err().context("the late swap succeeded")?;
     ensure!(refusal.to_string().contains("is not paused"), "{refusal}");
     ensure!(etcd.put("/next", "v").await? == seen + 1);

@@ -4,26 +4,41 @@
 
 use kv_proto::errors::ServiceError;
 use kv_proto::keys::Layout;
-use kv_proto::levels::{INGESTION, PATCHES, SNAPSHOT_RELEASE};
+use kv_proto::levels::{INGESTION, LEASE_GUARDS, PATCHES, SNAPSHOT_RELEASE};
 use kv_proto::pb::v1::pipeline_call::Request;
-use kv_raft::command::{Command, EncodedCommand, Operation};
+use kv_raft::command::{Command, EncodedCommand, LeaseStatus, Operation};
 
 use super::local::Call;
 use super::{
-    Changes, Keys, PageEncoding, batch_write, changes, etcd, header, lease_access, page_patches, pins, validate,
+    Changes, Keys, PageEncoding, attachments, batch_write, changes, etcd, header, lease_access, page_patches, pins,
+    validate,
 };
+
+/// How a write is encoded, which depends on the replies to its earlier proposals.
+#[derive(Clone, Copy, Debug)]
+pub struct Encoding {
+    /// Whether pages may be sent as patches.
+    pub pages: PageEncoding,
+    /// The state of the leases to which the write attaches keys.
+    pub leases: LeaseStatus,
+}
+
+impl Encoding {
+    /// The encoding of a first proposal.
+    pub const FIRST: Self = Self { pages: PageEncoding::Patches, leases: LeaseStatus::UNREAD };
+}
 
 /// Encodes a write as a Raft command that the cluster's feature level allows.
 pub fn command(
     call: &Call<'_>,
     request: &Request,
     keys: &Keys,
-    pages: PageEncoding,
+    encoding: Encoding,
 ) -> Result<EncodedCommand, ServiceError> {
     if let Request::Etcd(etcd) = request {
         return etcd::command(etcd, call);
     }
-    encode(call, request, keys, pages, changes(request, keys)?)
+    encode(call, request, keys, encoding, changes(request, keys)?)
 }
 
 /// Like [`command`], with changes that the caller has completed.
@@ -32,7 +47,7 @@ pub(super) fn encode(
     call: &Call<'_>,
     request: &Request,
     keys: &Keys,
-    pages: PageEncoding,
+    encoding: Encoding,
     changes: Changes<'_>,
 ) -> Result<EncodedCommand, ServiceError> {
     let context = call.shared.host.context();
@@ -58,7 +73,7 @@ pub(super) fn encode(
         batch_write::mark_etcd_copy(batch, call, &mut changes.1)?;
     }
     if is_batch
-        && pages == PageEncoding::Patches
+        && encoding.pages == PageEncoding::Patches
         && layout == Layout::Hash
         && context.level() >= PATCHES
         && page_patches::is_patchable(&changes)
@@ -68,6 +83,13 @@ pub(super) fn encode(
     {
         page_patches::replace_puts(&mut changes.1, |key| view.get_recent(key), &mut deltas);
     }
-    let (conditions, operations) = changes;
+    let (conditions, mut operations) = changes;
+    call.replica.mark_renewals(&mut operations);
+    if operations.iter().any(|operation| operation.attachment().is_some())
+        && !attachments::is_copy(request, &operations)
+        && context.level() >= LEASE_GUARDS
+    {
+        operations.push(Operation::CheckLeases(encoding.leases));
+    }
     Ok(EncodedCommand::new(&Command { session, conditions, operations }))
 }

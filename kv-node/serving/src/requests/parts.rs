@@ -8,13 +8,13 @@
 //!
 //! Not here: sending the parts to the shards (`serve::txn::coordinator`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kv_node_state::errors::{internal, yielded};
 use kv_node_state::router::{RoutingState, Space, no_shard};
 use kv_proto::errors::{Outcome, ServiceError};
-use kv_proto::ids::ShardId;
+use kv_proto::ids::{LeaseId, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys;
 use kv_proto::limits::TRANSACTION_SHARDS_MAX;
@@ -28,6 +28,8 @@ use kv_proto::pb::v1::{
 use kv_proto::timestamp::Timestamp;
 use kv_raft::transaction::Commit;
 
+use super::attachments::{attached, guarded_leases};
+use super::key_writes::KeyWrite;
 use super::kind;
 use super::writes::{Writes, end_of_range};
 
@@ -49,6 +51,8 @@ pub struct TransactionPart {
     pub kept: Option<KeptRange>,
     /// The holder of the snapshot.
     pub pin: Option<Box<SnapshotPin>>,
+    /// The leases that the part attaches keys to, and whose own keys the transaction names.
+    pub guarded_leases: Vec<u64>,
 }
 
 impl TransactionPart {
@@ -117,6 +121,13 @@ pub fn parts(
     check_count(&parts)?;
     if !otherwise.is_empty() {
         parts.values_mut().for_each(|part| _ = part.otherwise.get_or_insert_default());
+    }
+    let guarded: BTreeSet<LeaseId> = guarded_leases(request).collect();
+    if !guarded.is_empty() {
+        for part in parts.values_mut() {
+            let leases = attached(part.all_operations().filter_map(KeyWrite::of));
+            part.guarded_leases = leases.intersection(&guarded).map(|lease| lease.0).collect();
+        }
     }
     let primary = primary.and_then(|primary| parts.remove_entry(&primary));
     Ok(primary.into_iter().chain(parts).collect())

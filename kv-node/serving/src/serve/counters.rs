@@ -21,7 +21,7 @@ use kv_proto::ids::ShardId;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{Consistency, ReadOptions, RefusedAdd};
-use kv_raft::command::{Reply, Versioned};
+use kv_raft::command::{LeaseStatus, Reply, Versioned};
 use kv_raft::data_engine::ReadKeys;
 use kv_raft::panics::{Scope, contain_future};
 use kv_raft::replica::{ProposeResult, ProposeResults, ResultSlot};
@@ -53,6 +53,7 @@ struct CounterWrite {
     arrival: u64,
     request: Request,
     keys: Keys,
+    leases: LeaseStatus,
     target: LocalTarget,
     deadline: Instant,
     times_outdated: u32,
@@ -149,6 +150,7 @@ impl Server {
         target: LocalTarget,
         request: &Request,
         keys: Keys,
+        leases: LeaseStatus,
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         let (respond, response) = oneshot::channel();
@@ -156,7 +158,8 @@ impl Server {
         let arrival = self.counters.arrivals.fetch_add(1, Ordering::Relaxed);
         let guard = QueueGuard { queues: &self.counters, shard, arrival };
         let request = request.clone();
-        let write = Box::new(CounterWrite { arrival, request, keys, target, deadline, times_outdated: 0, respond });
+        let write =
+            Box::new(CounterWrite { arrival, request, keys, leases, target, deadline, times_outdated: 0, respond });
         if self.counters.push(shard, write) {
             self.coordinator.spawn(self.clone().run_counter_rounds(shard));
         }
@@ -246,12 +249,12 @@ impl Server {
         write: &'r CounterWrite,
         slot: ResultSlot<'_>,
     ) -> Result<Option<RefusedAdd>, ServiceError> {
-        let CounterWrite { request, keys, target, deadline, .. } = write;
+        let CounterWrite { request, keys, leases, target, deadline, .. } = write;
         let call = self.local(target, *deadline);
         check_write(&call, request)?;
         call.follow(requests::header(request));
         let evaluation = chain.evaluate(request, keys)?;
-        call.propose(evaluation.command(&call, request, keys)?, slot, Duration::ZERO)?;
+        call.propose(evaluation.command(&call, request, keys, *leases)?, slot, Duration::ZERO)?;
         chain.push(request, keys, &evaluation);
         Ok(evaluation.impossible)
     }

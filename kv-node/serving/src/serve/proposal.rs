@@ -12,7 +12,7 @@ use kv_proto::pb::v1::{ParticipateRequest, ReleaseSnapshotRequest, TransactionSt
 use kv_raft::replica::{ProposeResult, ResultSlot};
 use kv_raft::transaction::Attempt;
 
-use crate::requests::{self, Keys, PageEncoding, local, validate};
+use crate::requests::{self, Encoding, Keys, local, validate};
 
 /// Makes the last checks before a write enters the Raft log.
 pub(super) fn check_write(call: &local::Call<'_>, request: &Request) -> Result<(), ServiceError> {
@@ -37,12 +37,12 @@ pub(super) fn propose(
     call: &local::Call<'_>,
     request: &Request,
     keys: &Keys,
-    pages: PageEncoding,
+    encoding: Encoding,
     slot: ResultSlot<'_>,
 ) -> Result<(), ServiceError> {
     check_write(call, request)?;
     call.follow(requests::header(request));
-    let command = requests::command(call, request, keys, pages)?;
+    let command = requests::command(call, request, keys, encoding)?;
     call.propose(command, slot, requests::batch_delay(request))?;
     if matches!(request, Request::Participate(part) if part.step() == TransactionStep::Finish)
         && let Some(tag) = validate::session_tag(requests::header(request))

@@ -19,7 +19,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_proto::ids::{ExtentId, ShardId};
@@ -49,9 +48,6 @@ const UNSORTED_BYTES_MAX: usize = if cfg!(any(test, feature = "sim")) { 512 } el
 
 /// A file's index stays in memory until the file ends. But RocksDB may put all files into level 0, so they must be few.
 const FILE_BYTES_MAX: u64 = if cfg!(any(test, feature = "sim")) { 16 << 10 } else { 512 << 20 };
-
-/// A pass that takes this long may have kept clients from renewing their leases.
-const LEASE_GRACE_FROM: Duration = Duration::from_secs(1);
 
 const READAHEAD_BYTES: usize = 2 << 20;
 
@@ -97,7 +93,6 @@ pub(in crate::data_engine) fn write(
     ranges: &mut [DeletedRange],
     progress: &mut Progress,
 ) -> Result<(), DataError> {
-    let began = Instant::now();
     // The ingestion waits for the earlier writes to be flushed.
     store.begin_flush()?;
     let mut journal = JournalSlices::new(store)?;
@@ -129,10 +124,6 @@ pub(in crate::data_engine) fn write(
     pass.finish(progress)?;
     #[cfg(feature = "sim")]
     crate::simulated::count("large_deletions");
-    if began.elapsed() >= LEASE_GRACE_FROM {
-        // The leader loads its leases again, and then gives them time for the renewals that have waited.
-        replica.leased.forget();
-    }
     Ok(())
 }
 
@@ -202,7 +193,7 @@ impl Pass<'_> {
         match header.ends.marked() {
             Some(LEASED) => {
                 self.lease_marks.write(store, self.files, &keys::meta_expiry(extent, LEASED, key), None)?;
-                self.replica.leased.came(vec![(Bytes::copy_from_slice(key), Lifetime::Never)]);
+                self.replica.leased.remove(key);
             }
             Some(expires) => self.delete_unsorted(keys::meta_expiry(extent, expires, key))?,
             None => {}

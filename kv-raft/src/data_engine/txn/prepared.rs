@@ -11,7 +11,7 @@ use kv_proto::timestamp::Timestamp;
 use prost::Message;
 
 use super::locks::{Access, Locked};
-use crate::command::{Command, Condition, Expected, Operation};
+use crate::command::{Command, Condition, Expected, Expiry, Operation};
 use crate::data_engine::error::DataError;
 use crate::data_engine::rows;
 use crate::transaction::{
@@ -180,6 +180,7 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
     let is_of_key = |condition: &&Condition<'_>| !matches!(condition.expected, Expected::NoOthers(_));
     let reads = command.conditions.iter().filter(is_of_key).map(|condition| (condition.key, Access::Read));
     let changed = command.operations.iter().filter_map(|operation| match *operation {
+        Operation::Expire { key, expiry: Some(Expiry::Renewal { .. }) } => Some((key, Access::Read)),
         Operation::Put { key, .. }
         | Operation::Delete { key }
         | Operation::PutUntil { key, .. }
@@ -187,7 +188,7 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         | Operation::Add { key, .. }
         | Operation::SetCounter { key, .. }
         | Operation::DeleteRange { start: key, .. }
-        | Operation::Expire { key, .. } => Some(key),
+        | Operation::Expire { key, .. } => Some((key, Access::Write)),
         Operation::Collect { .. }
         | Operation::Release { .. }
         | Operation::Step(_)
@@ -198,10 +199,11 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         | Operation::Unpin { .. }
         | Operation::Assume(_)
         | Operation::Ingest
+        | Operation::CheckLeases(_)
         | Operation::Etcd(_)
         | Operation::Otherwise => None,
     });
-    reads.chain(changed.map(|key| (key, Access::Write)))
+    reads.chain(changed)
 }
 
 /// Returns the ranges that a command reads in full, including absent keys.

@@ -243,7 +243,7 @@ async fn a_deleted_or_overwritten_key_is_detached_from_its_lease() {
     reply_to(&machine, &batch(4, Timestamp(4), &[with(b"d", Expiry::With(lease))]));
     let delete = Command { operations: vec![Operation::Delete { key: b"d" }], ..put(b"d", b"") };
     reply_to(&machine, &batch(5, Timestamp(5), &[delete]));
-    leased.found(vec![(Bytes::from_static(b"d"), Lifetime::With(lease))]);
+    leased.found(vec![(Bytes::from_static(b"d"), Lifetime::With(lease))], Default::default());
     assert!(leased.keeping().is_empty());
 }
 

@@ -15,11 +15,11 @@ use kv_proto::pb::v1::condition::Expected as WireExpected;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::write_operation::Operation as WireOperation;
 use kv_proto::timestamp::Timestamp;
-use kv_raft::command::{Condition, EncodedCommand, Expected, Operation, Versioned};
+use kv_raft::command::{Condition, EncodedCommand, Expected, LeaseStatus, Operation, Versioned};
 
 use super::{adds, batch, decode, encode};
 use crate::requests::local::Call;
-use crate::requests::{self, Keys, PageEncoding, commands, kind_mismatch};
+use crate::requests::{self, Encoding, Keys, PageEncoding, commands, kind_mismatch};
 
 /// The state that a key is assumed to have when a command applies.
 #[derive(Clone)]
@@ -164,7 +164,13 @@ impl Sum<'_> {
 impl Evaluation<'_> {
     /// Returns the write's command. An impossible write needs one too: the leader may have been deposed, and the write
     /// may be the retry of one that was applied.
-    pub fn command(&self, call: &Call<'_>, request: &Request, keys: &Keys) -> Result<EncodedCommand, ServiceError> {
+    pub fn command(
+        &self,
+        call: &Call<'_>,
+        request: &Request,
+        keys: &Keys,
+        leases: LeaseStatus,
+    ) -> Result<EncodedCommand, ServiceError> {
         let (mut conditions, mut operations) = requests::changes(request, keys)?;
         let assumptions = self.sums.iter().filter_map(Sum::assumption);
         if let [Operation::SetCounter { value, .. }] = operations.as_mut_slice() {
@@ -183,6 +189,6 @@ impl Evaluation<'_> {
             let after_step = usize::from(operations.first().is_some_and(Operation::is_step));
             operations.splice(after_step..after_step, assumptions.map(Operation::Assume));
         }
-        commands::encode(call, request, keys, PageEncoding::Whole, (conditions, operations))
+        commands::encode(call, request, keys, Encoding { pages: PageEncoding::Whole, leases }, (conditions, operations))
     }
 }

@@ -250,6 +250,7 @@ impl Server {
                 kept: part.kept.clone().map(Box::new),
                 since: part.since,
                 pin: part.pin.clone(),
+                guarded_leases: part.guarded_leases.clone(),
                 ..transaction.step(*shard, TransactionStep::Prepare)
             };
             let mut request = Request::Participate(request);

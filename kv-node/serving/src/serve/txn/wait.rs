@@ -343,7 +343,8 @@ fn whole_shard(shard: ShardId) -> [u8; 16] {
 /// Returns the prepared transactions whose locks block a write.
 fn holders(target: &LocalTarget, request: &Request, keys: &Keys) -> Result<Vec<UnresolvedTransaction>, ServiceError> {
     let session = validate::session_tag(requests::header(request));
-    let (conditions, operations) = requests::changes(request, keys)?;
+    let (conditions, mut operations) = requests::changes(request, keys)?;
+    target.replica.mark_renewals(&mut operations);
     Ok(target.replica.holders(&Command { session, conditions, operations }))
 }
 

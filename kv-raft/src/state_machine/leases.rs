@@ -1,0 +1,57 @@
+//! The checks of a command that renews leases, or attaches keys to them. Pure.
+//!
+//! A lease may be in another shard, so the state machine cannot see whether it has ended. That does no harm to a key that
+//! is absent or already attached to that lease. Any other key would be replaced and then deleted, although it may belong
+//! to a live owner. The state machine therefore asks the leader to read the lease:
+//!
+//! ```text
+//! put k with lease 7, CheckLeases(unread)            k has version 90   ->  LeaseUnconfirmed
+//! put k with lease 7, CheckLeases(alive after 95)    k has version 90   ->  written
+//! ```
+//!
+//! Invariants: a command replaces only versions that were written before its leases were last seen alive.
+//!
+//! Not here: the owners of leases (`decide`); reading a lease (kv-node, `serve::attachments`).
+
+use kv_proto::timestamp::Timestamp;
+
+use super::decide::View;
+use crate::command::{Command, Expiry, LeaseStatus, Lifetime, Operation, Reply};
+use crate::data_engine::Access;
+
+/// Returns the reply to a command that may not attach its keys. Both branches count, because a participant does not know
+/// which of them will apply.
+pub(super) fn check_attachments<V: View>(
+    view: &V,
+    at: Timestamp,
+    command: &Command<'_>,
+) -> Result<Option<Reply>, V::Error> {
+    let Some(&Operation::CheckLeases(status)) = command.operations.last() else { return Ok(None) };
+    for (key, lease) in command.operations.iter().filter_map(Operation::attachment) {
+        let other = view.stamp(key)?.filter(|stamp| stamp.is_alive(at) && stamp.ends != Lifetime::With(lease));
+        let Some(other) = other else { continue };
+        match status {
+            LeaseStatus::AliveAfter(confirmed) if other.commit <= confirmed => {}
+            LeaseStatus::AliveAfter(_) => return Ok(Some(Reply::LeaseUnconfirmed)),
+            LeaseStatus::Ended(lease) => return Ok(Some(Reply::LeaseEnded(lease))),
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether an [`Expiry::Renewal`] meets a read lock on a key that is no longer a lease. Making it one would
+/// create a new version.
+pub(super) fn converts_locked_key<V: View>(view: &V, command: &Command<'_>) -> Result<bool, V::Error> {
+    if view.transactions().is_empty() {
+        return Ok(false);
+    }
+    for operation in &command.operations {
+        if let Operation::Expire { key, expiry: Some(Expiry::Renewal { .. }) } = *operation
+            && view.transactions().is_locked(key, Access::Write)
+            && view.stamp(key)?.is_some_and(|stamp| stamp.ends.lease_owner().is_none())
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
