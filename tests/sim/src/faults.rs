@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_checkers::lease_bounds::{STALL_BEGINS, STALL_ENDS};
 use kv_proto::ids::ShardId;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -65,6 +66,7 @@ enum End {
     Repair(Vec<String>, Vec<String>),
     RepairOneWay(String, String),
     Release(String, String),
+    ReleaseAll,
     Latency(String, String),
     Loss(String, String),
     Disk(usize),
@@ -97,6 +99,8 @@ pub(crate) struct Faults {
     pub(crate) reaction_count: u64,
     /// Whether a disk has been lost permanently. A second loss could destroy a quorum.
     has_lost: bool,
+    /// Whether [`Kind::HoldAll`] is in effect.
+    holds_all: bool,
     /// Whether the first fault is a restart of all nodes, most of them with the newest build.
     is_upgrade_due: bool,
     orders: mpsc::Sender<AdminCall>,
@@ -121,6 +125,7 @@ impl Faults {
             reactions: Vec::new(),
             reaction_count: 0,
             has_lost: false,
+            holds_all: false,
             is_upgrade_due: world.plan.upgrades && !world.plan.is_full(),
             orders,
             counts: BTreeMap::new(),
@@ -131,6 +136,19 @@ impl Faults {
 
     /// Advances the faults by one simulated millisecond.
     pub(crate) fn tick(&mut self, sim: &mut Sim<'_>, now: u64) {
+        self.begin_and_end(sim, now);
+        if self.holds_all {
+            // The end of another fault may have released a link.
+            self.links().for_each(|(one, other)| sim.hold(one, other));
+        }
+    }
+
+    /// All pairs of nodes.
+    fn links(&self) -> impl Iterator<Item = (String, String)> {
+        (0..self.world.plan.nodes).flat_map(|one| (0..one).map(move |other| (name(one), name(other))))
+    }
+
+    fn begin_and_end(&mut self, sim: &mut Sim<'_>, now: u64) {
         while let Some(entry) = self.ends.first_entry().filter(|entry| entry.key().0 <= now) {
             let end = entry.remove();
             self.end(sim, end, now);
@@ -267,6 +285,11 @@ impl Faults {
                 sim.hold(pair().0, pair().1);
                 self.after(now, 20..2_000, End::Release(pair().0, pair().1));
             }
+            Kind::HoldAll => {
+                self.holds_all = true;
+                self.world.recorder.fault(STALL_BEGINS);
+                self.after(now, 5_000..7_000, End::ReleaseAll);
+            }
             Kind::SlowLink => {
                 let latency = Duration::from_millis(self.rng.random_range(50..400));
                 sim.set_link_max_message_latency(pair().0, pair().1, latency);
@@ -388,6 +411,11 @@ impl Faults {
             End::Repair(one, rest) => pairs(&one, &rest).for_each(|(one, other)| sim.repair(one, other)),
             End::RepairOneWay(from, to) => sim.repair_oneway(from, to),
             End::Release(one, other) => sim.release(one, other),
+            End::ReleaseAll => {
+                self.holds_all = false;
+                self.world.recorder.fault(STALL_ENDS);
+                self.links().for_each(|(one, other)| sim.release(one, other));
+            }
             End::Latency(one, other) => sim.set_link_max_message_latency(one, other, self.world.plan.latency),
             End::Loss(one, other) => sim.set_link_fail_rate(one, other, 0.0),
             End::Disk(node) => self.update_machine(node, |machine_state| machine_state.disk = 1),

@@ -33,6 +33,9 @@ pub(crate) enum Kind {
     OneWay,
     /// The messages between two nodes are held back, and later arrive all at once.
     Hold,
+    /// The messages between all nodes are held back for longer than a lease lasts, so no election can succeed. Only seeds
+    /// with the lease workload have this fault.
+    HoldAll,
     /// A link gets slow.
     SlowLink,
     /// A link drops messages, which stalls the affected streams.
@@ -126,6 +129,7 @@ impl Kind {
             Self::Partition => "partition",
             Self::OneWay => "one_way",
             Self::Hold => "hold",
+            Self::HoldAll => "hold_all",
             Self::SlowLink => "slow_link",
             Self::Loss => "loss",
             Self::SlowDisk => "slow_disk",

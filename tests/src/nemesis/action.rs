@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use kv_checkers::lease_bounds::{STALL_BEGINS, STALL_ENDS};
 use kv_proto::ids::{KeyspaceId, SYSTEM_KEYSPACE};
 use kv_proto::keys::{self, Layout};
 use kv_proto::pb::admin::v1::{
@@ -17,10 +18,11 @@ use kv_proto::pb::admin::v1::{
     UpdateKeyspaceRequest,
 };
 use kv_workloads::environment::KeyspaceKind;
+use kv_workloads::recorder::Recorder;
 use kv_workloads::registry::lease_reads;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::schedule::{Kind, Step, Target};
 use crate::clients::admin::Admin;
@@ -65,6 +67,7 @@ pub(super) async fn begin(
     cluster: &mut Cluster,
     step: &Step,
     keyspace: &str,
+    recorder: &Recorder,
     random: &mut StdRng,
 ) -> Result<Option<Option<Undo>>> {
     let number = match step.target {
@@ -93,6 +96,7 @@ pub(super) async fn begin(
             cluster.node(number).pause()?;
             Ok(Some(Some(Undo::Resume(number, cluster.node(number).pid()))))
         }
+        Kind::PauseAll => pause_all(cluster, step.lasts, recorder).await.map(|()| Some(None)),
         Kind::Restart => restart(cluster, number).await,
         Kind::ClockJump => {
             let milliseconds = if random.random_bool(0.5) { CLOCK_JUMP_MS } else { -CLOCK_JUMP_MS };
@@ -190,6 +194,15 @@ pub(super) async fn undo(cluster: &mut Cluster, undo: Undo) -> Result<()> {
     }
 }
 
+async fn pause_all(cluster: &Cluster, lasts: Duration, recorder: &Recorder) -> Result<()> {
+    let started = || cluster.nodes().filter(|node| node.is_started());
+    started().try_for_each(|node| node.pause())?;
+    recorder.fault(STALL_BEGINS);
+    sleep(lasts).await;
+    recorder.fault(STALL_ENDS);
+    started().try_for_each(|node| node.resume())
+}
+
 fn network(cluster: &Cluster) -> Result<&Network> {
     cluster.network().context("a storm needs a cluster whose network can be broken")
 }
@@ -264,6 +277,7 @@ fn links(kind: Kind, number: usize, nodes: usize) -> Vec<Link> {
         Kind::Kill
         | Kind::KillAll
         | Kind::Pause
+        | Kind::PauseAll
         | Kind::Restart
         | Kind::ClockJump
         | Kind::ClockBoot

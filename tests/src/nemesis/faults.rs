@@ -46,7 +46,7 @@ impl Faults {
             self.undo_until(cluster, began + step.at).await?;
             sleep_until(began + step.at).await;
             let at = self.recorder.now();
-            let done = action::begin(cluster, step, &schedule.keyspace, &mut self.random).await;
+            let done = action::begin(cluster, step, &schedule.keyspace, &self.recorder, &mut self.random).await;
             match done.with_context(|| format!("{step} at {:?}", step.at))? {
                 None => self.skipped += 1,
                 Some(undo) => {

@@ -115,6 +115,9 @@ kinds! {
     KillAll "kill-all" false 1.5;
     /// SIGSTOP and SIGCONT.
     Pause "pause" true 5.0;
+    /// SIGSTOP to all nodes, which then continue with the same leaders. No other fault begins or ends meanwhile, so
+    /// random schedules do not draw it.
+    PauseAll "pause-all" false 0.0;
     /// SIGTERM, and a start at once.
     Restart "restart" true 0.0;
     /// SIGKILL, and a start with a wall clock ten minutes ahead or behind. A second restart restores the clock.
@@ -168,14 +171,14 @@ kinds! {
 }
 
 impl Schedule {
-    /// Draws a schedule from a seed: overlapping faults of all kinds, each kind about as often.
+    /// Draws a schedule from a seed: overlapping faults of all kinds but `pause-all`, each about as often.
     #[must_use]
     pub fn random(seed: u64, nodes: usize, length: Duration) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let (mut steps, mut at, mut bag) = (vec![], 1.0, vec![]);
         while at + QUIET_END.as_secs_f64() < length.as_secs_f64() {
             if bag.is_empty() {
-                bag = Kind::ALL.to_vec();
+                bag = Kind::ALL.iter().copied().filter(|kind| *kind != Kind::PauseAll).collect();
             }
             let kind = bag.swap_remove(random.random_range(0..bag.len()));
             let target = kind.has_target().then(|| match random.random_range(0..10) {
@@ -292,7 +295,7 @@ mod tests {
         for seed in 0..50 {
             let steps = Schedule::random(seed, 4, Duration::from_secs(60)).steps;
             let kinds: BTreeSet<Kind> = steps.iter().map(|step| step.kind).collect();
-            assert_eq!(kinds.len(), Kind::ALL.len(), "seed {seed}");
+            assert_eq!(kinds.len(), Kind::ALL.len() - 1, "seed {seed}");
             let overlaps = steps.iter().zip(steps.iter().skip(1)).filter(|(one, next)| next.at < one.at + one.lasts);
             assert!(overlaps.count() >= 5, "seed {seed}");
             assert!(steps.iter().all(|step| step.at + step.lasts <= Duration::from_secs(58)), "seed {seed}");

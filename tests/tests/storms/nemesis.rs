@@ -42,6 +42,12 @@ async fn boots_with_wrong_clocks_violate_no_guarantee() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: another storm; the gate's simulation and its tests of leases have stalls too"]
+async fn stalls_of_all_nodes_violate_no_guarantee() -> Result<()> {
+    run_storm("scheduled", Schedule::parse(include_str!("../../schedules/stalls.txt"))?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: another storm; the gate's random storm draws from the same faults"]
 async fn false_resets_violate_no_guarantee() -> Result<()> {
     run_storm("scheduled", Schedule::parse(include_str!("../../schedules/resets.txt"))?).await

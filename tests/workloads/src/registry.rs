@@ -33,7 +33,7 @@ pub const SHARE: f64 = 0.3;
 /// The code paths that the simulation must take, by the names of their counters, one on a line.
 pub const SIMULATED_PATHS: &str = include_str!("../../../scripts/results/simulated_paths.txt");
 
-/// A node retries a call of its etcd port for less than this.
+/// A node retries a call of its etcd port for less than this (`CALL_TIMEOUT` in kv-etcd's `shard`).
 const ETCD_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a workload to its end.
@@ -82,7 +82,7 @@ pub const ALL: &[Workload] = &[
     Workload::new("stale_reads", |context| Box::pin(reads::stale(context))),
     Workload::new(lease_reads::NAME, |context| Box::pin(lease_reads::run(context))),
     // Storms run the holders of these two on their main history, where watchers and a cache also follow guarded keys.
-    Workload::new("leases", |context| Box::pin(leases::run(context))).not_in_storms(),
+    Workload::new(leases::NAME, |context| Box::pin(leases::run(context))).not_in_storms(),
     Workload::new("locks", |context| Box::pin(locks::run(context))).not_in_storms(),
     // The members may need a minute after the heal to catch up, which would lengthen the gate.
     Workload::new("consumers", |context| Box::pin(consumers::run(context))).not_in_storms(),

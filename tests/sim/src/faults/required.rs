@@ -1,17 +1,22 @@
 //! The faults that every full seed has besides its random ones: a partition, a clock jump, compaction backlogs, false
-//! resets and a rolling upgrade.
+//! resets, a rolling upgrade, and for leases a stall of all nodes.
 //!
 //! Not here: raising the feature level, splits and merges (operator).
 
 use kv_proto::levels::NEWEST;
+use kv_workloads::registry::leases;
 use rand::RngExt as _;
 use turmoil::Sim;
 
 use super::{End, Faults};
 use crate::plan::{Kind, Plan};
+use crate::workloads::chosen;
 
 /// The interval between the restarts of two nodes of the old build.
 const RESTART_INTERVAL_MS: u64 = 1_500;
+
+/// The share of the seeds with the lease workload that have a stall. It takes a fifth of their time.
+const STALL_SHARE: f64 = 0.5;
 
 /// When these faults are due, in milliseconds of the simulation.
 pub(super) struct Required {
@@ -26,7 +31,14 @@ impl Required {
         if plan.has_resets() {
             kinds.extend(Kind::FALSE_RESETS);
         }
-        let pending = kinds.into_iter().map(|kind| (now + rng.random_range(0..=plan.ticks * 4 / 5), kind)).collect();
+        let mut pending: Vec<_> =
+            kinds.into_iter().map(|kind| (now + rng.random_range(0..=plan.ticks * 4 / 5), kind)).collect();
+        if plan.focus.is_some() && chosen(plan).any(|name| name == leases::NAME) && plan.draws("stall", STALL_SHARE) {
+            pending.push((
+                now + plan.rng("stall's time").random_range(plan.ticks / 2..=plan.ticks * 4 / 5),
+                Kind::HoldAll,
+            ));
+        }
         Self { pending, next_restart: now + rng.random_range(0..=plan.ticks / 5) }
     }
 }

@@ -18,10 +18,13 @@ use crate::client::RecordingClient;
 use crate::context::{CATCH_UP_TIMEOUT, Context, Judgement};
 use crate::recorder::Recorder;
 
-const HOLDERS: u64 = 3;
+/// The workload's name in the registry.
+pub const NAME: &str = "leases";
+
+const HOLDERS: u64 = 4;
 const SETTINGS: Settings = Settings {
     prefix: "leases/",
-    ttl: Duration::from_secs(4),
+    ttl: Duration::from_secs(6),
     renewals_max: 6,
     renewal_interval: Duration::from_secs(1),
     read_interval: Duration::from_millis(400),
