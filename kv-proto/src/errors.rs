@@ -159,7 +159,7 @@ errors! {
     DeadlineMissing => InvalidArgument, "DEADLINE_MISSING", NotApplied, Never;
 
     /// The deadline passed.
-    #[error("deadline passed while the request was in {stage}")]
+    #[error("deadline passed while the request {}", describe_stage(.stage))]
     DeadlineExceeded {
         /// The stage that the request had reached: "queue", "propose", "read", "forward" or "transport".
         stage: String,
@@ -406,6 +406,17 @@ pub struct Explained {
 impl From<ServiceError> for Explained {
     fn from(error: ServiceError) -> Self {
         Self { error, cause: String::new() }
+    }
+}
+
+/// Says what a request does at a stage of [`ServiceError::DeadlineExceeded`].
+fn describe_stage(stage: &str) -> &str {
+    match stage {
+        "queue" => "waited in a queue",
+        "propose" => "waited for a majority to commit it",
+        "read" => "waited for its read",
+        "forward" => "waited for the node that it was forwarded to",
+        _ => "waited for a response",
     }
 }
 
