@@ -159,7 +159,7 @@ errors! {
     DeadlineMissing => InvalidArgument, "DEADLINE_MISSING", NotApplied, Never;
 
     /// The deadline passed.
-    #[error("deadline passed while the request {}", describe_stage(.stage))]
+    #[error("deadline passed while the request {}", describe_stage(stage))]
     DeadlineExceeded {
         /// The stage that the request had reached: "queue", "propose", "read", "forward" or "transport".
         stage: String,

@@ -10,6 +10,7 @@
 //! Not here: validation (`requests::validate`); routing decisions (`router`); execution on a replica
 //! (`requests::local`).
 
+mod run;
 mod admit;
 mod attachments;
 mod counters;
@@ -66,9 +67,8 @@ use self::queries::QueryOrigin;
 use self::redis_deadlines::RedisDeadlines;
 pub use self::txn::protocol;
 use self::txn::resolve::Coordinator;
-use self::txn::wait::Waiter;
 use crate::requests::lease_access::LeaseCheck;
-use crate::requests::{self, Encoding, Keys, PageEncoding, local, renewals};
+use crate::requests::{self, Encoding, Keys, local, renewals};
 
 /// Serves a node's key-value requests. Cheap to clone.
 #[derive(Clone)]
@@ -468,54 +468,6 @@ impl Server {
             }
         };
         result.map_err(|error| in_doubt.map_or(error, errors::outcome_unknown))
-    }
-
-    /// Executes a request on the local replica, once no transaction blocks it.
-    async fn run(
-        &self,
-        target: &LocalTarget,
-        request: &Request,
-        keys: &Keys,
-        deadline: Instant,
-    ) -> Result<Response, ServiceError> {
-        let call = self.local(target, deadline);
-        if !requests::is_write(request) {
-            return requests::read(request, keys, &call).await;
-        }
-        if let Some(response) = self.accept_heartbeat(request) {
-            return Ok(response);
-        }
-        renewals::hold(&call, request, keys);
-        if pacing::is_paced(target, request) {
-            Box::pin(self.pace(target, request, deadline)).await?;
-        }
-        let mut waiter = Waiter::default();
-        let mut encoding = Encoding::FIRST;
-        let mut first_retry = None;
-        loop {
-            self.wait(target, request, keys, deadline, &mut waiter).await?;
-            let result = if requests::counters::has_adds(request) {
-                Box::pin(self.add_to_counters(target.clone(), request, keys.clone(), encoding.leases, deadline)).await
-            } else {
-                let answers = ProposeResults::default();
-                propose(&call, request, keys, encoding, answers.slot(0))?;
-                response(&call, request, answers.only().await)
-            };
-            match result {
-                // Another transaction locked a key after the wait, another write outdated a patch, or the write
-                // takes a key over for a lease.
-                Err(ServiceError::Locked { .. }) if Instant::now() < deadline => {
-                    let leases = Box::pin(self.lease_status(&call, request, first_retry)).await?;
-                    first_retry.get_or_insert_with(Instant::now);
-                    encoding = Encoding { pages: PageEncoding::Whole, leases };
-                    tokio::task::yield_now().await;
-                }
-                answer => {
-                    self.release_reservations(request, keys);
-                    return answer;
-                }
-            }
-        }
     }
 }
 

@@ -14,6 +14,7 @@ mod scenarios;
 mod reactions;
 mod copies;
 mod required;
+mod hold_all;
 mod resets;
 mod network;
 mod admin_calls;
@@ -22,7 +23,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_checkers::lease_bounds::{STALL_BEGINS, STALL_ENDS};
 use kv_proto::ids::ShardId;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -137,15 +137,7 @@ impl Faults {
     /// Advances the faults by one simulated millisecond.
     pub(crate) fn tick(&mut self, sim: &mut Sim<'_>, now: u64) {
         self.begin_and_end(sim, now);
-        if self.holds_all {
-            // The end of another fault may have released a link.
-            self.links().for_each(|(one, other)| sim.hold(one, other));
-        }
-    }
-
-    /// All pairs of nodes.
-    fn links(&self) -> impl Iterator<Item = (String, String)> {
-        (0..self.world.plan.nodes).flat_map(|one| (0..one).map(move |other| (name(one), name(other))))
+        self.keep_holding(sim);
     }
 
     fn begin_and_end(&mut self, sim: &mut Sim<'_>, now: u64) {
@@ -285,11 +277,7 @@ impl Faults {
                 sim.hold(pair().0, pair().1);
                 self.after(now, 20..2_000, End::Release(pair().0, pair().1));
             }
-            Kind::HoldAll => {
-                self.holds_all = true;
-                self.world.recorder.fault(STALL_BEGINS);
-                self.after(now, 5_000..7_000, End::ReleaseAll);
-            }
+            Kind::HoldAll => self.hold_all(now),
             Kind::SlowLink => {
                 let latency = Duration::from_millis(self.rng.random_range(50..400));
                 sim.set_link_max_message_latency(pair().0, pair().1, latency);
@@ -411,11 +399,7 @@ impl Faults {
             End::Repair(one, rest) => pairs(&one, &rest).for_each(|(one, other)| sim.repair(one, other)),
             End::RepairOneWay(from, to) => sim.repair_oneway(from, to),
             End::Release(one, other) => sim.release(one, other),
-            End::ReleaseAll => {
-                self.holds_all = false;
-                self.world.recorder.fault(STALL_ENDS);
-                self.links().for_each(|(one, other)| sim.release(one, other));
-            }
+            End::ReleaseAll => self.release_all(sim),
             End::Latency(one, other) => sim.set_link_max_message_latency(one, other, self.world.plan.latency),
             End::Loss(one, other) => sim.set_link_fail_rate(one, other, 0.0),
             End::Disk(node) => self.update_machine(node, |machine_state| machine_state.disk = 1),

@@ -1,0 +1,65 @@
+//! Executes a request on the local replica when it cannot take the fast path: waits for flow control and locks, and
+//! proposes a write again after a reply that asks for it.
+//!
+//! Not here: routing (`serve`); one proposal (`proposal`).
+
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::pipeline_reply::Response;
+use kv_raft::replica::ProposeResults;
+use tokio::time::Instant;
+
+use super::proposal::{propose, response};
+use super::txn::wait::Waiter;
+use super::{LocalTarget, Server, pacing};
+use crate::requests::{self, Encoding, Keys, PageEncoding, renewals};
+
+impl Server {
+    /// Executes a request on the local replica, once no transaction blocks it.
+    pub(super) async fn run(
+        &self,
+        target: &LocalTarget,
+        request: &Request,
+        keys: &Keys,
+        deadline: Instant,
+    ) -> Result<Response, ServiceError> {
+        let call = self.local(target, deadline);
+        if !requests::is_write(request) {
+            return requests::read(request, keys, &call).await;
+        }
+        if let Some(response) = self.accept_heartbeat(request) {
+            return Ok(response);
+        }
+        renewals::hold(&call, request, keys);
+        if pacing::is_paced(target, request) {
+            Box::pin(self.pace(target, request, deadline)).await?;
+        }
+        let mut waiter = Waiter::default();
+        let mut encoding = Encoding::FIRST;
+        let mut first_retry = None;
+        loop {
+            self.wait(target, request, keys, deadline, &mut waiter).await?;
+            let result = if requests::counters::has_adds(request) {
+                Box::pin(self.add_to_counters(target.clone(), request, keys.clone(), encoding.leases, deadline)).await
+            } else {
+                let answers = ProposeResults::default();
+                propose(&call, request, keys, encoding, answers.slot(0))?;
+                response(&call, request, answers.only().await)
+            };
+            match result {
+                // Another transaction locked a key after the wait, another write outdated a patch, or the write
+                // takes a key over for a lease.
+                Err(ServiceError::Locked { .. }) if Instant::now() < deadline => {
+                    let leases = Box::pin(self.lease_status(&call, request, first_retry)).await?;
+                    first_retry.get_or_insert_with(Instant::now);
+                    encoding = Encoding { pages: PageEncoding::Whole, leases };
+                    tokio::task::yield_now().await;
+                }
+                answer => {
+                    self.release_reservations(request, keys);
+                    return answer;
+                }
+            }
+        }
+    }
+}
