@@ -104,7 +104,7 @@ pub enum Reply {
     /// The command would attach an existing key to a lease, and its [`Operation::CheckLeases`] is older than that key.
     /// Nothing was applied or recorded in the session.
     LeaseUnconfirmed,
-    /// Like [`Reply::LeaseUnconfirmed`], but the leader has found that this lease has ended.
+    /// Like [`Reply::LeaseUnconfirmed`], but the leader has found that this lease has ended. This is final.
     LeaseEnded(LeaseId),
 }
 

@@ -58,6 +58,8 @@ struct TimedLease {
     ttl: Duration,
     /// The deadline on the [`LeaseClock`].
     deadline: Duration,
+    /// The time on that clock until which a renewal that is not applied keeps the lease.
+    held_until: Duration,
     had_grace_period: bool,
 }
 
@@ -92,21 +94,26 @@ impl LeaseMaps {
         if let Some(meanwhile) = &mut self.meanwhile {
             meanwhile.insert(key.clone());
         }
-        self.leases.remove(&key);
-        if let Some(before) = self.with.remove(&key)
-            && let Some(kept) = self.kept.get_mut(&before)
+        let before = self.leases.remove(&key);
+        if let Some(lease) = self.with.remove(&key)
+            && let Some(kept) = self.kept.get_mut(&lease)
         {
             kept.remove(&key);
             if kept.is_empty() {
-                self.kept.remove(&before);
+                self.kept.remove(&lease);
             }
         }
         match ends {
             Lifetime::Lease { until, owner } => {
-                let ttl = Duration::from_millis(until.saturating_sub(session_time.0));
-                let deadline = self.clock.at(now) + ttl;
                 let until = SessionTime(until);
-                self.leases.insert(key, TimedLease { until, owner, ttl, deadline, had_grace_period: false });
+                let now = self.clock.at(now);
+                // A renewal that does not shorten the stored deadline takes no credit for an outage away.
+                let left =
+                    before.filter(|before| before.until <= until).map(|before| before.deadline.saturating_sub(now));
+                let ttl = Duration::from_millis(until.0.saturating_sub(session_time.0)).max(left.unwrap_or_default());
+                let deadline = now + ttl;
+                self.leases
+                    .insert(key, TimedLease { until, owner, ttl, deadline, held_until: now, had_grace_period: false });
             }
             Lifetime::With(lease) => {
                 self.kept.entry(lease).or_default().insert(key.clone());
@@ -177,7 +184,8 @@ impl LeaseIndex {
             && let Some(lease) = leases.get_mut(renewal.key)
             && renewal.limited_to.is_none_or(|user| [user, NO_OWNER].contains(&lease.owner))
         {
-            lease.deadline = lease.deadline.max(clock.at(now) + renewal.timeout.min(RENEWAL_WAIT_MAX) + lease.ttl);
+            let applied_by = clock.at(now) + renewal.timeout.min(RENEWAL_WAIT_MAX);
+            lease.held_until = lease.held_until.max(applied_by + lease.ttl);
         }
     }
 
@@ -209,7 +217,8 @@ impl LeaseIndex {
     pub(crate) fn ended(&self, session_time: SessionTime) -> Vec<Bytes> {
         let known = self.0.lock();
         let Some(LeaseMaps { clock, leases, .. }) = known.as_ref() else { return Vec::new() };
-        let has_ended = |lease: &TimedLease| lease.until <= session_time && lease.deadline <= clock.checked();
+        let has_ended =
+            |lease: &TimedLease| lease.until <= session_time && lease.deadline.max(lease.held_until) <= clock.checked();
         leases.iter().filter(|(_, lease)| has_ended(lease)).map(|(key, _)| key.clone()).collect()
     }
 
@@ -310,6 +319,15 @@ mod tests {
         let mut leader = Leader::with_lease(30_000);
         assert!(!leader.poll(Duration::from_secs(100), true));
         assert_eq!(leader.seconds_left(), 29);
+    }
+
+    #[test]
+    fn only_a_renewal_that_shortens_the_stored_deadline_shortens_the_lease() {
+        for (until, is_kept) in [(30_000, true), (29_999, false)] {
+            let mut leader = Leader::with_lease(30_000);
+            leader.index.came(vec![(KEY.into(), Lifetime::Lease { until, owner: OWNER })], SessionTime(29_000));
+            assert_eq!(leader.seconds_left() > 2, is_kept);
+        }
     }
 
     #[test]

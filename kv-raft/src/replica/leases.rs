@@ -73,7 +73,7 @@ pub(super) struct Availability {
     last_available: Option<Instant>,
     /// The Raft term at the last check. A replica can lose and regain its leadership between two checks.
     term: u64,
-    /// When the first no-op since the last successful one was proposed.
+    /// Since when the no-ops, or the deletions after one, have waited or failed.
     probing_since: Option<Instant>,
 }
 
@@ -248,7 +248,6 @@ impl Replica {
     }
 
     async fn end_some(&self) -> Result<(), ProposeError> {
-        let view = || self.view().map_err(|_| ProposeError::Stopped);
         if !self.leased.is_known() {
             return self.load_leases().await.ok_or(ProposeError::Stopped).inspect_err(|_| self.leased.forget());
         }
@@ -257,7 +256,15 @@ impl Replica {
         }
         self.availability.lock().probing_since.get_or_insert_with(Instant::now);
         self.propose_nothing().await?;
+        // No other no-op is proposed until the deletions are done, so they are timed in its place.
+        self.availability.lock().probing_since = Some(Instant::now());
+        self.delete_ended_leases().await?;
         self.availability.lock().probing_since = None;
+        Ok(())
+    }
+
+    async fn delete_ended_leases(&self) -> Result<(), ProposeError> {
+        let view = || self.view().map_err(|_| ProposeError::Stopped);
         let ended = self.leased.ended(view()?.session_clock().now());
         // The state machine skips leases that were renewed meanwhile or are locked by a transaction.
         let operations: Vec<_> = ended.iter().map(|key| Operation::Collect { key, expired: LEASED }).collect();

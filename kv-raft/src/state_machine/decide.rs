@@ -155,12 +155,12 @@ fn decide_write<'a, V: View>(view: &V, commit: Timestamp, command: &Command<'a>)
     {
         return Ok(decision);
     }
+    if let Some(decision) = leases::check_attachments(view, commit, command)? {
+        return Ok(decision);
+    }
     if was_refused {
         // The client may have seen the refusal, so the retry must not apply even though its conditions now hold.
         return Ok(unchanged(Reply::Aborted, None));
-    }
-    if let Some(reply) = leases::check_attachments(view, commit, command)? {
-        return Ok(Decision { reply, edits: Vec::new() });
     }
     if command.operations.iter().any(|operation| matches!(operation, Operation::Patch { .. })) {
         // `patches` has turned them into puts, unless another write has replaced a base.

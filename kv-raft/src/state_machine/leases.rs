@@ -15,25 +15,32 @@
 
 use kv_proto::timestamp::Timestamp;
 
-use super::decide::View;
+use super::decide::{Decision, Edit, View};
+use super::session::Outcome;
 use crate::command::{Command, Expiry, LeaseStatus, Lifetime, Operation, Reply};
 use crate::data_engine::Access;
 
-/// Returns the reply to a command that may not attach its keys. Both branches count, because a participant does not know
+/// Returns the decision on a command that may not attach its keys. Both branches count, because a participant does not know
 /// which of them will apply.
-pub(super) fn check_attachments<V: View>(
+pub(super) fn check_attachments<'a, V: View>(
     view: &V,
     at: Timestamp,
     command: &Command<'_>,
-) -> Result<Option<Reply>, V::Error> {
+) -> Result<Option<Decision<'a>>, V::Error> {
     let Some(&Operation::CheckLeases(status)) = command.operations.last() else { return Ok(None) };
     for (key, lease) in command.operations.iter().filter_map(Operation::attachment) {
         let other = view.stamp(key)?.filter(|stamp| stamp.is_alive(at) && stamp.ends != Lifetime::With(lease));
         let Some(other) = other else { continue };
         match status {
             LeaseStatus::AliveAfter(confirmed) if other.commit <= confirmed => {}
-            LeaseStatus::AliveAfter(_) => return Ok(Some(Reply::LeaseUnconfirmed)),
-            LeaseStatus::Ended(lease) => return Ok(Some(Reply::LeaseEnded(lease))),
+            LeaseStatus::AliveAfter(_) => {
+                return Ok(Some(Decision { reply: Reply::LeaseUnconfirmed, edits: Vec::new() }));
+            }
+            LeaseStatus::Ended(lease) => {
+                // The client sees this refusal, so a late attempt of the write must not apply.
+                let refused = command.session.map(|tag| Edit::Settle { tag, outcome: Some(Outcome::Refused) });
+                return Ok(Some(Decision { reply: Reply::LeaseEnded(lease), edits: refused.into_iter().collect() }));
+            }
         }
     }
     Ok(None)

@@ -165,8 +165,8 @@ fn prepare<'a, V: View>(
     {
         return Ok(decision);
     }
-    if let Some(reply) = leases::check_attachments(view, commit, command)? {
-        return Ok(unchanged(reply));
+    if let Some(decision) = leases::check_attachments(view, commit, command)? {
+        return Ok(decision);
     }
     if commit > latest {
         return Ok(unchanged(Reply::ClockAhead { commit }));

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use kv_proto::ids::{ClientId, LeaseId, Sequence, ShardId};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::{
-    Command, CommandBatch, Condition, EncodedCommand, EtcdOperation, Expected, Expiry, Operation, SessionTag,
+    Command, CommandBatch, Condition, EncodedCommand, EtcdOperation, Expected, Expiry, LeaseStatus, Operation,
+    SessionTag,
 };
 use kv_raft::transaction::{Step, encode_participants};
 use kv_raft::types::{Entry, LeaderId, LogId, Member, Membership};
@@ -34,6 +35,11 @@ pub(crate) fn log() -> Vec<Entry> {
             Operation::Delete { key: b"b" },
         ],
         vec![Operation::PutUntil { key: b"c", value: b"3", expiry: Expiry::With(LeaseId(1)) }],
+        vec![
+            Operation::Expire { key: b"a", expiry: Some(Expiry::Renewal { ms: 9000, owner: 1 }) },
+            Operation::PutUntil { key: b"c", value: b"4", expiry: Expiry::With(LeaseId(2)) },
+            Operation::CheckLeases(LeaseStatus::UNREAD),
+        ],
         vec![Operation::Ingest, Operation::Put { key: b"g", value: b"5" }],
         vec![Operation::DeleteRange { start: b"g", end: b"h" }],
         vec![

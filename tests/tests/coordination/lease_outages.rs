@@ -116,8 +116,8 @@ async fn a_transaction_that_waits_for_another_shard_ends_no_lease_that_it_locks(
 
     // Both transactions prepare in the shard of the leases, and cannot be resolved while the other shard is away.
     cluster.node(far).pause()?;
-    let guarded = app.batch().require_exists(guard.key()).put("z", "guarded").timeout(REQUEST_TIMEOUT);
-    let revocation = app.batch().delete(written.key()).put("y", "revoked").timeout(REQUEST_TIMEOUT);
+    let guarded = app.batch().require_exists(guard.key()).put("z", "guarded").timeout(TTL / 2);
+    let revocation = app.batch().delete(written.key()).put("y", "revoked").timeout(TTL / 2);
     let (guarded, revocation) = tokio::join!(guarded.into_future(), revocation.into_future());
     ensure!(guarded.is_err() && revocation.is_err());
     cluster.node_mut(far).kill().await?;

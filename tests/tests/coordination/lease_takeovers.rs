@@ -39,6 +39,7 @@ async fn a_write_with_an_ended_lease_replaces_no_other_key() -> Result<()> {
         expect_refusal(app.put(key, "late").lease(ended).await, ended)?;
         expect_refusal(app.batch().put("b", "late").put("y", "late").put_leased(key, "late", ended).await, ended)?;
         expect_refusal(app.batch().add("counter", 1, ..).put_leased(key, "late", ended).await, ended)?;
+        expect_refusal(app.batch().delete(ended.key()).put_leased(key, "late", ended).await, ended)?;
         // A condition decides first, as it does for any write.
         for guarded in [app.batch().require_absent(key), app.batch().require_exists(ended.key())] {
             ensure!(matches!(guarded.put_leased(key, "late", ended).await?, BatchResult::Refused { .. }));

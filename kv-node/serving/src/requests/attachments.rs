@@ -1,4 +1,4 @@
-//! Finds the leases that must be alive for a write to take over existing keys. Pure.
+//! Finds the leases that must be alive for a write to take over existing keys.
 //!
 //! Not here: reading those leases (`serve::attachments`); deciding whether a key is taken over (kv-raft,
 //! `state_machine::leases`).
@@ -7,36 +7,40 @@ use std::collections::BTreeSet;
 
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::LeaseId;
+use kv_proto::levels::LEASE_GUARDS;
+use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::pipeline_call::Request;
-use kv_raft::command::Operation;
 
 use super::key_writes::{KeyWrite, KeyWrites};
+use super::local::Call;
 use super::{header, key_writes, kind};
 
-/// Returns whether a write belongs to a restore, an import or a replication, which may copy a key before its lease.
-pub(super) fn is_copy(request: &Request, operations: &[Operation<'_>]) -> bool {
-    header(request).link != 0 || header(request).maintenance || matches!(operations.last(), Some(Operation::Etcd(_)))
-}
-
-/// Returns the leases that a write attaches keys to, except those that it guards or writes itself.
+/// Returns the leases that a write attaches keys to, except those that it guards or creates. A restore, an import or a
+/// replication has none, because it may copy a key before its lease.
 #[must_use]
-pub fn unguarded_leases(request: &Request) -> BTreeSet<LeaseId> {
-    if let Request::Participate(part) = request {
-        let mut leases = attached(KeyWrites::branches(&part.operations, &part.otherwise).all());
-        part.guarded_leases.iter().for_each(|lease| _ = leases.remove(&LeaseId(*lease)));
-        return leases;
+pub fn leases_to_check(call: &Call<'_>, request: &Request) -> Vec<LeaseId> {
+    if header(request).link != 0 || header(request).maintenance || call.shared.host.context().level() < LEASE_GUARDS {
+        return Vec::new();
     }
-    let mut leases = attached(key_writes(request));
-    guarded_leases(request).for_each(|lease| _ = leases.remove(&lease));
-    leases
+    let mut leases;
+    if let Request::Participate(part) = request {
+        leases = attached(KeyWrites::branches(&part.operations, &part.otherwise).all());
+        part.guarded_leases.iter().for_each(|lease| _ = leases.remove(&LeaseId(*lease)));
+    } else {
+        leases = attached(key_writes(request));
+        guarded_leases(request).for_each(|lease| _ = leases.remove(&lease));
+    }
+    leases.into_iter().collect()
 }
 
-/// Returns the leases whose own keys a batch has conditions on, or writes. Such a batch decides for itself what happens
-/// if the lease is missing.
+/// Returns the leases that a batch requires to exist, or creates.
 pub(super) fn guarded_leases(request: &Request) -> impl Iterator<Item = LeaseId> {
-    let batch = kind(request).batch().into_iter();
-    batch.flat_map(|writes| writes.keys()).filter_map(|key| LeaseId::of_key(key))
+    let conditions = kind(request).batch().into_iter().flat_map(|writes| writes.conditions);
+    let required = conditions
+        .filter(|condition| !matches!(condition.expected, Some(Expected::Exists(false) | Expected::NoOthersBefore(_))));
+    let created = key_writes(request).filter(|write| write.value_bytes.is_some()).map(|put| put.key);
+    required.map(|condition| &condition.key).chain(created).filter_map(|key| LeaseId::of_key(key))
 }
 
 /// Returns the leases that these writes attach keys to.

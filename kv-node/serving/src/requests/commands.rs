@@ -4,7 +4,7 @@
 
 use kv_proto::errors::ServiceError;
 use kv_proto::keys::Layout;
-use kv_proto::levels::{INGESTION, LEASE_GUARDS, PATCHES, SNAPSHOT_RELEASE};
+use kv_proto::levels::{INGESTION, PATCHES, SNAPSHOT_RELEASE};
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_raft::command::{Command, EncodedCommand, LeaseStatus, Operation};
 
@@ -86,8 +86,9 @@ pub(super) fn encode(
     let (conditions, mut operations) = changes;
     call.replica.mark_renewals(&mut operations);
     if operations.iter().any(|operation| operation.attachment().is_some())
-        && !attachments::is_copy(request, &operations)
-        && context.level() >= LEASE_GUARDS
+        // The batch of an etcd copy ends with a marker of its own.
+        && !matches!(operations.last(), Some(Operation::Etcd(_)))
+        && !attachments::leases_to_check(call, request).is_empty()
     {
         operations.push(Operation::CheckLeases(encoding.leases));
     }

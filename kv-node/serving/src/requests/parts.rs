@@ -51,7 +51,7 @@ pub struct TransactionPart {
     pub kept: Option<KeptRange>,
     /// The holder of the snapshot.
     pub pin: Option<Box<SnapshotPin>>,
-    /// The leases that the part attaches keys to, and whose own keys the transaction names.
+    /// The leases that the part attaches keys to, and that the transaction requires to exist or creates.
     pub guarded_leases: Vec<u64>,
 }
 

@@ -9,34 +9,18 @@ use kv_proto::ids::LeaseId;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{GetRequest, RequestHeader};
-use kv_proto::timestamp::Timestamp;
 use kv_raft::command::LeaseStatus;
-use tokio::time::Instant;
 
 use super::Server;
-use crate::requests::attachments::unguarded_leases;
 use crate::requests::local::Call;
 
 /// Leases that are read concurrently for one write.
 const CONCURRENT_READS: usize = 64;
 
 impl Server {
-    /// Returns whether the leases of a write are alive. `first_read` is set if they were alive before, and another write
-    /// of the keys came in between. The result then also holds for twice the time since, so that the write cannot starve.
-    pub(super) async fn lease_status(
-        &self,
-        call: &Call<'_>,
-        request: &Request,
-        first_read: Option<Instant>,
-    ) -> Result<LeaseStatus, ServiceError> {
-        let leases: Vec<LeaseId> = unguarded_leases(request).into_iter().collect();
-        if leases.is_empty() {
-            return Ok(LeaseStatus::AliveAfter(Timestamp(u64::MAX)));
-        }
-        let last_commit = call.replica.last_commit();
-        let margin_ms = first_read.map(|first| u64::try_from(2 * first.elapsed().as_millis()).unwrap_or(0));
-        let confirmed =
-            margin_ms.map_or(last_commit, |margin| Timestamp::from_millis(last_commit.millis() + margin + 1));
+    /// Returns whether the leases of a write are alive.
+    pub(super) async fn lease_status(&self, call: &Call<'_>, leases: &[LeaseId]) -> Result<LeaseStatus, ServiceError> {
+        let confirmed = call.replica.last_commit();
         for leases in leases.chunks(CONCURRENT_READS) {
             let reads: Vec<_> = leases.iter().map(|lease| self.lease_exists(call, *lease)).collect();
             let exist = try_join_all(reads).await?;

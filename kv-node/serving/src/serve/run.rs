@@ -6,12 +6,14 @@
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
+use kv_raft::command::LeaseStatus;
 use kv_raft::replica::ProposeResults;
 use tokio::time::Instant;
 
 use super::proposal::{propose, response};
-use super::txn::wait::Waiter;
+use super::txn::wait::{Waiter, is_locked_out};
 use super::{LocalTarget, Server, pacing};
+use crate::requests::attachments::leases_to_check;
 use crate::requests::{self, Encoding, Keys, PageEncoding, renewals};
 
 impl Server {
@@ -36,7 +38,7 @@ impl Server {
         }
         let mut waiter = Waiter::default();
         let mut encoding = Encoding::FIRST;
-        let mut first_retry = None;
+        let mut reservation = None;
         loop {
             self.wait(target, request, keys, deadline, &mut waiter).await?;
             let result = if requests::counters::has_adds(request) {
@@ -50,13 +52,21 @@ impl Server {
                 // Another transaction locked a key after the wait, another write outdated a patch, or the write
                 // takes a key over for a lease.
                 Err(ServiceError::Locked { .. }) if Instant::now() < deadline => {
-                    let leases = Box::pin(self.lease_status(&call, request, first_retry)).await?;
-                    first_retry.get_or_insert_with(Instant::now);
-                    encoding = Encoding { pages: PageEncoding::Whole, leases };
+                    encoding.pages = PageEncoding::Whole;
+                    let leases = leases_to_check(&call, request);
+                    if !leases.is_empty() && !is_locked_out(target, request, keys) {
+                        if encoding.leases != LeaseStatus::UNREAD {
+                            // Another write has outdated the last read. New ones wait, or this write could starve.
+                            let owner = *reservation.get_or_insert_with(rand::random);
+                            keys.as_slice().iter().for_each(|key| self.shared.reservations.hold(key, owner));
+                        }
+                        encoding.leases = Box::pin(self.lease_status(&call, &leases)).await?;
+                    }
                     tokio::task::yield_now().await;
                 }
                 answer => {
                     self.release_reservations(request, keys);
+                    reservation.into_iter().for_each(|owner| self.shared.reservations.release(keys.iter(), owner));
                     return answer;
                 }
             }

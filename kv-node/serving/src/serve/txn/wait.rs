@@ -70,7 +70,7 @@ impl Server {
             || is_heartbeat(request)
             || self.is_reserved(request, keys)
             || self.must_yield(target, request, keys)
-            || !target.replica.is_unlocked() && holders(target, request, keys).is_ok_and(|holders| !holders.is_empty())
+            || is_locked_out(target, request, keys)
     }
 
     /// Waits until a write may be proposed. Reservations delay only its first attempt.
@@ -338,6 +338,12 @@ fn is_snapshot(request: &Request) -> bool {
 /// has id 0.
 fn whole_shard(shard: ShardId) -> [u8; 16] {
     u128::from(shard.0).to_be_bytes()
+}
+
+/// Returns whether the locks of a prepared transaction block a write.
+#[inline]
+pub(in crate::serve) fn is_locked_out(target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
+    !target.replica.is_unlocked() && holders(target, request, keys).is_ok_and(|holders| !holders.is_empty())
 }
 
 /// Returns the prepared transactions whose locks block a write.
