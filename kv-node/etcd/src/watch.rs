@@ -7,6 +7,7 @@
 //!
 //! Invariants:
 //! - a watch gets every matching event from its start on, once and in order, until it is canceled;
+//! - a compaction ends no watch that has once been current, unless the retention has also released its next revision;
 //! - a response holds whole revisions, unless the watch allows fragments;
 //! - a progress notification follows all events up to its revision, and precedes all later ones.
 

@@ -281,6 +281,36 @@ async fn compaction_hides_the_feeds_recent_events_and_a_raise_ends_open_watches(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_compaction_after_a_large_revision_ends_no_current_watch() {
+    // With the small budget, each stream reads for itself.
+    for budget in [64 << 20, 4 << 20] {
+        let fixture = Fixture::with_budget(budget);
+        let mut affected = Client::watch(&fixture, WatchCreateRequest { range_end: "y".into(), ..from(0) }).await;
+        fixture.state().write(&[("y", "1")]);
+        let mut other = Client::watch(&fixture, WatchCreateRequest { key: "y".into(), prev_kv: true, ..from(2) }).await;
+        assert_eq!(other.read().await, "0: y2");
+        let value = "v".repeat(1 << 20);
+        fixture.state().write(&["a", "b", "c", "d", "e", "f", "g"].map(|key| (key, value.as_str())));
+        fixture.state().write(&[("y", "2")]);
+        fixture.state().compacted = 4;
+        let read = tokio::join!(affected.read(), other.read());
+        assert_eq!(read, ("0: a3 b3 c3 d3 e3 f3 g3".into(), "0: y4'".into()), "{budget}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_compaction_does_not_end_a_watch_whose_queue_has_overflowed() {
+    let fixture = Fixture::with_budget(16 << 20);
+    let mut stalled = Client::watch(&fixture, from(0)).await;
+    let value = "v".repeat(200 << 10);
+    (0..60).for_each(|_| fixture.state().write(&[("a", &value)]));
+    sleep(SILENCE).await;
+    fixture.state().compacted = 61;
+    assert_eq!(stalled.read_until_progress().await, 61);
+    assert_eq!(fixture.state().slow_watches, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_a_long_loss_of_the_leader_ends_the_streams_that_require_one() {
     let mut fixture = Fixture::new();
     let mut patient = Client::watch(&fixture, from(0)).await;

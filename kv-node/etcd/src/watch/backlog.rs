@@ -82,11 +82,13 @@ pub(super) struct SharedRead {
 }
 
 impl SharedRead {
-    fn new(start: i64, members: Vec<Arc<WatchSpec>>) -> Option<Self> {
+    fn new(start: i64, watches: &[&Attachment]) -> Option<Self> {
+        let members: Vec<_> = watches.iter().map(|watch| Arc::clone(&watch.spec)).collect();
         let request = EventsRequest {
             key: Bytes::copy_from_slice(members.iter().map(|spec| spec.keys().key).min()?),
             range_end: members.iter().map(|spec| RangeEnd::of(spec.keys())).max()?.encode(),
             prev_kv: members.iter().any(|spec| spec.prev_kv),
+            is_continuation: watches.iter().any(|watch| watch.is_live),
             ..EventsRequest::default()
         };
         Some(Self { request, start, members })
@@ -100,6 +102,7 @@ impl SharedRead {
             && own.key <= keys.key
             && RangeEnd::of(keys) <= RangeEnd::of(own)
             && (self.request.prev_kv || !watch.spec.prev_kv)
+            && (self.request.is_continuation || !watch.is_live)
     }
 }
 
@@ -211,7 +214,7 @@ impl Backlog {
         let revisions = first.watch.start..first.watch.start.saturating_add(PAGE_REVISIONS);
         let watches = ready.map(|entry| &entry.watch);
         let members = watches.filter(|watch| revisions.contains(&watch.start) && group(watch) == first_group);
-        SharedRead::new(revisions.start, members.map(|watch| Arc::clone(&watch.spec)).collect())
+        SharedRead::new(revisions.start, &members.collect::<Vec<_>>())
     }
 
     /// Keeps the watches on either side of a key in separate reads.

@@ -22,6 +22,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::backlog::{Backlog, SharedPage, SharedRead};
 use super::events::{Batch, EncodedEvent, Read, WatchSpec, memory, read};
 use super::queue::{Attachment, AttachmentId, Content, Delivery, Queue, share_charge};
+use super::state::Watch;
 use crate::error::Error;
 use crate::shard::{BACKOFF_MAX, RetryLimits, Shard};
 
@@ -135,7 +136,7 @@ impl FeedState {
         queue.push(id, &watch, content(watch.start.max(self.next)));
     }
 
-    /// Continues after a gap. The watches read the gap in the backlog, or find that it is compacted.
+    /// Continues after a gap. The watches read the gap in the backlog, or find that it is released.
     fn skip_to(&mut self, next: i64) {
         while let Some(id) = self.attachments.keys().next().copied() {
             self.detach(id, |next| Content::Detached { next, is_slow: false });
@@ -314,18 +315,18 @@ impl Subscription {
         charge.try_resize(memory(&events)).then_some(())?;
         let id = state.new_id();
         state.index.add(id, &spec.selector());
-        state.attachments.insert(id, Attachment { spec: Arc::clone(spec), stream: self.stream, start });
+        state.attachments.insert(id, Attachment { spec: Arc::clone(spec), stream: self.stream, start, is_live: true });
         Some((id, events))
     }
 
     /// Adds a watch that needs the revisions from `start` on to the backlog. Returns `None` if the feed has those.
-    pub(super) fn enter_backlog(&self, spec: &Arc<WatchSpec>, start: i64, is_new: bool) -> Option<AttachmentId> {
+    pub(super) fn enter_backlog(&self, watch: &Watch, start: i64, is_new: bool) -> Option<AttachmentId> {
         let mut state = self.feed.state.lock();
         if start >= state.recent_start {
             return None;
         }
         let id = state.new_id();
-        let watch = Attachment { spec: Arc::clone(spec), stream: self.stream, start };
+        let watch = Attachment { spec: Arc::clone(&watch.spec), stream: self.stream, start, is_live: watch.is_live };
         state.backlog.add(id, watch, is_new, Instant::now());
         Some(id)
     }

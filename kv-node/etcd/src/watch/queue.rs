@@ -25,6 +25,8 @@ pub(super) struct Attachment {
     pub(super) stream: u64,
     /// The watch needs no earlier revision.
     pub(super) start: i64,
+    /// See [`Watch::is_live`](super::state::Watch::is_live).
+    pub(super) is_live: bool,
 }
 
 impl Attachment {

@@ -30,6 +30,9 @@ pub(super) struct Watch {
     pub(super) phase: Phase,
     /// Whether the watch has had no event in this progress interval.
     pub(super) is_quiet: bool,
+    /// Whether the watch began at a future revision, or has joined the feed. If it falls behind, its reads are
+    /// continuations, which no compaction ends.
+    pub(super) is_live: bool,
 }
 
 impl Watch {

@@ -214,13 +214,15 @@ impl WatchStream {
         let start = if spec.start_revision == 0 { status.revision + 1 } else { spec.start_revision };
         self.subscription
             .get_or_insert_with(|| self.service.feed.subscribe(&self.shard, status.revision, Arc::clone(&self.wake)));
-        self.watches.insert(id, Box::new(Watch { spec: Arc::new(spec), phase: Phase::Behind, is_quiet: true }));
+        let is_live = start > status.revision;
+        self.watches
+            .insert(id, Box::new(Watch { spec: Arc::new(spec), phase: Phase::Behind, is_quiet: true, is_live }));
         self.shard.node.count_watches(1);
         self.reported = self.reported.max(status.revision);
         self.send(id, status.revision, WatchResponse { created: true, ..WatchResponse::default() });
         if start < status.compacted {
             self.end_compacted(id, status.compacted);
-        } else if !self.enter_backlog(id, start, true) && (start <= status.revision || !self.join(id, start)) {
+        } else if !self.enter_backlog(id, start, true) && (!is_live || !self.join(id, start)) {
             self.behind.push_back((id, start));
         }
         Ok(None)
@@ -265,6 +267,7 @@ impl WatchStream {
         let mut charge = self.shard.charge(Class::Responses);
         let Some((attachment, events)) = feed.join(&watch.spec, start, &mut charge) else { return false };
         watch.phase = Phase::Attached(attachment);
+        watch.is_live = true;
         self.response_charges.push(charge);
         self.send_events(id, events);
         true
@@ -273,7 +276,7 @@ impl WatchStream {
     /// Moves a watch to the backlog. Returns false if it is near enough to join the feed.
     fn enter_backlog(&mut self, id: i64, start: i64, is_new: bool) -> bool {
         let Some((watch, feed)) = self.watches.get_mut(&id).zip(self.subscription.as_ref()) else { return false };
-        let Some(attachment) = feed.enter_backlog(&watch.spec, start, is_new) else { return false };
+        let Some(attachment) = feed.enter_backlog(watch, start, is_new) else { return false };
         watch.phase = Phase::InBacklog(attachment);
         true
     }
@@ -282,6 +285,7 @@ impl WatchStream {
     async fn catch_up(&mut self, id: i64, start: i64) -> Result<(), Error> {
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(()) };
         let spec = Arc::clone(&watch.spec);
+        let request = EventsRequest { is_continuation: watch.is_live, ..spec.events_request() };
         let is_rejected = std::mem::replace(&mut watch.phase, Phase::Behind) == Phase::Rejected;
         if self.join(id, start) || (!is_rejected && self.enter_backlog(id, start, false)) {
             return Ok(());
@@ -290,7 +294,7 @@ impl WatchStream {
         // The stream's queue holds memory too, and is not sent meanwhile.
         charge.allow_overdraft();
         loop {
-            let bytes = match read(&self.shard, spec.events_request(), start, usize::MAX, &mut charge).await? {
+            let bytes = match read(&self.shard, request.clone(), start, usize::MAX, &mut charge).await? {
                 Read::Events(batch) if charge.try_overdraw(memory(&batch.events)) => {
                     self.behind.push_back((id, batch.next));
                     self.response_charges.push(charge);
