@@ -255,6 +255,12 @@ pub enum Operation<'a> {
     /// Keeps the command from attaching an existing key to a lease that may have ended (`state_machine::leases`). Must
     /// be the last operation. Requires feature level [`kv_proto::levels::LEASE_GUARDS`].
     CheckLeases(LeaseStatus),
+    /// Like [`Operation::Since`], for a timestamp that is still readable, whether or not it is pinned. Requires feature
+    /// level [`kv_proto::levels::RETAINED_SNAPSHOT_PINS`].
+    SinceReadable {
+        /// The earlier timestamp.
+        at: Timestamp,
+    },
 }
 
 impl<'a> Operation<'a> {
@@ -289,6 +295,7 @@ impl<'a> Operation<'a> {
             | Self::Otherwise
             | Self::PinSnapshot { .. }
             | Self::Since { .. }
+            | Self::SinceReadable { .. }
             | Self::HeldBy { .. }
             | Self::Unpin { .. }
             | Self::Ingest

@@ -141,6 +141,7 @@ impl<'a> Applier<'a, '_> {
             areas: &progress.areas,
             journal: progress.journal.id(),
             commit,
+            safepoint: progress.safepoint,
             index: log_id.index,
             command_index,
             revisions: progress.revisions.as_ref(),

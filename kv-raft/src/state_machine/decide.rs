@@ -81,7 +81,7 @@ pub(crate) enum Edit<'a> {
     /// Records the write's outcome in its session. `None` records only a retry.
     Settle { tag: SessionTag, outcome: Option<Outcome> },
     /// Pins a snapshot at this commit, or from `since` on.
-    PinSnapshot { keep_ms: u64, since: Option<Timestamp>, holder: Arc<PinHolder> },
+    PinSnapshot { keep_ms: u64, since: Option<Extension>, holder: Arc<PinHolder> },
     /// Releases the pins with this id, or all pins.
     Unpin { only: Option<PinId> },
     /// Sets or deletes a transaction's record.
@@ -93,6 +93,15 @@ impl<'a> Edit<'a> {
     pub(super) fn changed_key(&self) -> Option<&'a [u8]> {
         if let Self::Put { key, .. } | Self::Delete { key } = self { Some(key) } else { None }
     }
+}
+
+/// The earlier timestamp to which a new pin reaches back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Extension {
+    /// Only if another pin holds the timestamp. Earlier feature levels propose this.
+    IfPinned(Timestamp),
+    /// Unless the safepoint has passed the timestamp.
+    IfReadable(Timestamp),
 }
 
 /// A command's reply and edits.
@@ -182,7 +191,9 @@ pub(super) fn snapshot_pin<'a>(command: &Command<'_>) -> Option<Edit<'a>> {
         if let Operation::PinSnapshot { keep_ms } = *operation {
             lifetime_ms = Some(keep_ms);
         } else if let Operation::Since { at } = *operation {
-            since = Some(at);
+            since = Some(Extension::IfPinned(at));
+        } else if let Operation::SinceReadable { at } = *operation {
+            since = Some(Extension::IfReadable(at));
         } else if let Operation::HeldBy { id, name } = *operation {
             holder = Some(Arc::new(PinHolder { id, name: name.to_owned() }));
         }
@@ -283,6 +294,7 @@ pub(super) fn operate_as_of<'a, V: View>(
             | Operation::StepOf(..)
             | Operation::PinSnapshot { .. }
             | Operation::Since { .. }
+            | Operation::SinceReadable { .. }
             | Operation::HeldBy { .. }
             | Operation::Otherwise
             | Operation::CheckLeases(_)

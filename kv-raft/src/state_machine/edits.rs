@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kv_proto::ids::JournalId;
 use kv_proto::timestamp::Timestamp;
 
-use super::decide::{Edit, View as _};
+use super::decide::{Edit, Extension, View as _};
 use super::overlay::Overlay;
 use crate::command::{LEASED, Lifetime};
 use crate::data_engine::rows::VersionHeader;
@@ -20,6 +20,8 @@ pub(super) struct CommandLocation<'p> {
     pub(super) areas: &'p Areas,
     pub(super) journal: JournalId,
     pub(super) commit: Timestamp,
+    /// The oldest timestamp that was readable before the command.
+    pub(super) safepoint: Timestamp,
     pub(super) index: u64,
     pub(super) command_index: u32,
     /// In an etcd keyspace: the counters after the command.
@@ -85,7 +87,15 @@ pub(super) fn put<'a>(
                 changed.once.push((Table::Meta, keys::meta_attachment(at.areas.of(key), lease, key), row));
             }
             Edit::Settle { tag, outcome } => overlay.sessions_mut().settle(&tag, outcome),
-            Edit::PinSnapshot { keep_ms, since, holder } => overlay.pins_mut().keep(since, commit, keep_ms, holder),
+            Edit::PinSnapshot { keep_ms, since, holder } => {
+                let pins = overlay.pins_mut();
+                let since = match since {
+                    Some(Extension::IfPinned(since)) if pins.holds(since, commit) => Some(since),
+                    Some(Extension::IfReadable(since)) if since >= at.safepoint => Some(since),
+                    Some(Extension::IfPinned(_) | Extension::IfReadable(_)) | None => None,
+                };
+                pins.keep(since, commit, keep_ms, holder);
+            }
             Edit::Unpin { only } => overlay.pins_mut().release(only),
             Edit::SetTransaction { id, txn_record } => {
                 let row = txn_record.as_deref().map(TransactionRecord::encode);

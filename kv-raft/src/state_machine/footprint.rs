@@ -139,6 +139,7 @@ impl<'c, 's> Footprint<'c, 's> {
                 | Operation::Otherwise
                 | Operation::PinSnapshot { .. }
                 | Operation::Since { .. }
+                | Operation::SinceReadable { .. }
                 | Operation::HeldBy { .. }
                 | Operation::Unpin { .. }
                 | Operation::Assume(_)

@@ -36,7 +36,7 @@ use kv_proto::ids::{ClientId, LeaseId, Sequence, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 
-use super::decide::{Decision, Edit, Version, View, decide};
+use super::decide::{Decision, Edit, Extension, Version, View, decide};
 use super::session::{Outcome, Sessions};
 use super::steps::finish;
 use super::transactions::{Finish, Transactions};
@@ -323,7 +323,9 @@ impl Model {
                 }
                 Edit::Unpin { only } => writeln!(out, "  release the pins of {only:?}"),
                 Edit::PinSnapshot { keep_ms, since: None, .. } => writeln!(out, "  pin a snapshot for {keep_ms} ms"),
-                Edit::PinSnapshot { keep_ms, since: Some(at), .. } => {
+                Edit::PinSnapshot {
+                    keep_ms, since: Some(Extension::IfPinned(at) | Extension::IfReadable(at)), ..
+                } => {
                     writeln!(out, "  keep all since {} for {keep_ms} ms", at.0)
                 }
                 Edit::SetTransaction { id, txn_record } => {

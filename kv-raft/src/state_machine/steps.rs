@@ -76,6 +76,7 @@ fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
                 | Operation::StepOf(..)
                 | Operation::PinSnapshot { .. }
                 | Operation::Since { .. }
+                | Operation::SinceReadable { .. }
                 | Operation::HeldBy { .. }
                 | Operation::Assume(_)
                 | Operation::CheckLeases(_)

@@ -10,6 +10,7 @@ use futures::TryStreamExt as _;
 use kv_client::latest::admin::UpdateKeyspaceRequest;
 use kv_client::{Client, Commit, Event, Snapshot, WatchStream};
 use kv_tests::clients::admin::with_change_timeout;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
@@ -135,6 +136,39 @@ async fn prolonged_snapshot(client: &Client) -> Result<(Snapshot, Instant)> {
         ensure!(brief < HANG_TIMEOUT, "no snapshot was prolonged within {brief:?}");
         brief *= 2;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renewal_pins_a_snapshot_that_only_the_retention_has_kept() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let client = cluster.client().await?;
+    let endpoints = cluster.endpoints();
+    // With several shards, the renewal is a transaction.
+    for (name, shards) in [("one", "1"), ("three", "3")] {
+        kvctl::expect(&endpoints, &["keyspace", "create", name, "--shards", shards, "--retention", "1h"], 0).await?;
+        let keyspace = client.keyspace(name);
+        let mut snapshots = Vec::new();
+        for value in ["1", "2"] {
+            keyspace.put("a", value).await?;
+            let snapshot = keyspace.snapshot().keep(HOUR).await?;
+            snapshot.release().await?;
+            snapshots.push(snapshot);
+        }
+        let [unpinned, renewed] = snapshots.as_slice() else { anyhow::bail!("two snapshots were taken") };
+        keyspace.put("a", "3").await?;
+        renewed.renew(HOUR).await?;
+        kvctl::expect(&endpoints, &["keyspace", "update", name, "--retention", "0", "--yes"], 0).await?;
+        wait::until("the retention to end", limit(EVENT_TIMEOUT * 2), async || {
+            keyspace.put("a", "later").await?;
+            ensure!(unpinned.get("a").await.is_err(), "the unpinned snapshot is still readable");
+            Ok(())
+        })
+        .await?;
+        ensure!(renewed.get("a").await?.is_some_and(|entry| entry.value == "2"), "the renewed snapshot has changed");
+        unpinned.renew(HOUR).await?;
+        ensure!(unpinned.get("a").await.is_err(), "a renewal has revived a collected snapshot");
+    }
+    cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

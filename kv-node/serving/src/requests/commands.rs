@@ -4,14 +4,14 @@
 
 use kv_proto::errors::ServiceError;
 use kv_proto::keys::Layout;
-use kv_proto::levels::{INGESTION, PATCHES, SNAPSHOT_RELEASE};
+use kv_proto::levels::{INGESTION, PATCHES, RETAINED_SNAPSHOT_PINS, SNAPSHOT_RELEASE};
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_raft::command::{Command, EncodedCommand, LeaseStatus, Operation};
 
 use super::local::Call;
 use super::{
     Changes, Keys, PageEncoding, attachments, batch_write, changes, etcd, header, lease_access, page_patches, pins,
-    validate,
+    take_snapshot, validate,
 };
 
 /// How a write is encoded, which depends on the replies to its earlier proposals.
@@ -60,6 +60,11 @@ pub(super) fn encode(
     let mut changes: Changes<'_> = changes;
     if let Some(holder) = &holder {
         changes.1.push(Operation::HeldBy { id: holder.id, name: &holder.name });
+    }
+    if matches!(request, Request::TakeSnapshot(_) | Request::Participate(_))
+        && context.level() >= RETAINED_SNAPSHOT_PINS
+    {
+        take_snapshot::extend_if_readable(&mut changes.1);
     }
     if let Some(caller) = &header(request).lease_caller {
         lease_access::enforce(caller, layout, keys.as_slice(), &mut changes);

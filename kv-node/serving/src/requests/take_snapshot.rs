@@ -18,6 +18,10 @@ use super::{
 };
 use crate::requests::validate::Violations;
 
+/// An export renews this timestamp to learn whether the cluster supports renewals. It must not pin the whole history of
+/// a shard whose safepoint is still 0.
+const PROBE_TIMESTAMP: Timestamp = Timestamp(1);
+
 impl Kind for TakeSnapshotRequest {
     fn check(&self, violations: &mut Violations) {
         if !(1..=SNAPSHOT_MS_MAX).contains(&self.keep_ms) {
@@ -71,6 +75,17 @@ impl Kind for TakeSnapshotRequest {
 pub(super) fn pin_operations<'k>(keep_ms: u64, since: u64) -> impl Iterator<Item = Operation<'k>> {
     let since = (keep_ms > 0 && since > 0).then_some(Operation::Since { at: Timestamp(since) });
     (keep_ms > 0).then_some(Operation::PinSnapshot { keep_ms }).into_iter().chain(since)
+}
+
+/// Lets a renewal pin a snapshot that only the retention has kept.
+pub(super) fn extend_if_readable(operations: &mut [Operation<'_>]) {
+    for operation in operations {
+        if let Operation::Since { at } = *operation
+            && at != PROBE_TIMESTAMP
+        {
+            *operation = Operation::SinceReadable { at };
+        }
+    }
 }
 
 impl Write for TakeSnapshotRequest {

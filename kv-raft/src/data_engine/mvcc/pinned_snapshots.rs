@@ -59,11 +59,15 @@ impl PinnedSnapshots {
         self.0.iter().filter(|pin| pin.until > commit).map(|pin| pin.at).min()
     }
 
-    /// Pins `commit` for `keep_ms`, and drops expired pins. The pin extends back to `since` if that is still pinned.
+    /// Returns whether `at` is still pinned at `commit`.
+    pub(crate) fn holds(&self, at: Timestamp, commit: Timestamp) -> bool {
+        self.first(commit).is_some_and(|first| first <= at)
+    }
+
+    /// Pins `commit` for `keep_ms`, and drops expired pins. The pin extends back to `since`, which must be readable.
     pub(crate) fn keep(&mut self, since: Option<Timestamp>, commit: Timestamp, keep_ms: u64, holder: Arc<PinHolder>) {
         let until = Timestamp::from_millis(commit.millis().saturating_add(keep_ms));
         self.0.retain(|pin| pin.until > commit);
-        let since = since.filter(|since| self.0.iter().any(|pin| pin.at <= *since));
         let at = since.map_or(commit, |since| since.min(commit));
         // A renewal replaces the pin that it extends.
         self.0.retain(|pin| since != Some(pin.at) || pin.until > until || pin.holder.id != holder.id);
@@ -152,13 +156,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pin_can_be_extended_but_not_revived_after_it_expires() {
+    fn a_pin_can_be_extended_and_holds_nothing_after_it_expires() {
         let mut pins = PinnedSnapshots::default();
         pins.keep(None, at(12), 60_000, Arc::default());
         pins.keep(Some(at(12)), at(70), 10_000, Arc::default());
         assert_eq!((pins.0.len(), pins.first(at(79)), pins.first(at(80))), (1, Some(at(12)), None));
-        pins.keep(Some(at(12)), at(90), 10_000, Arc::default());
-        assert_eq!(pins.first(at(90)), Some(at(90)));
+        assert!(pins.holds(at(12), at(79)) && pins.holds(at(13), at(79)));
+        assert!(!pins.holds(at(11), at(79)) && !pins.holds(at(12), at(80)));
     }
 
     #[test]

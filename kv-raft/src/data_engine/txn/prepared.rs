@@ -195,6 +195,7 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         | Operation::StepOf(..)
         | Operation::PinSnapshot { .. }
         | Operation::Since { .. }
+        | Operation::SinceReadable { .. }
         | Operation::HeldBy { .. }
         | Operation::Unpin { .. }
         | Operation::Assume(_)

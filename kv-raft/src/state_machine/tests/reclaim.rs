@@ -69,6 +69,27 @@ async fn compaction_frees_old_versions_only_after_their_retention() {
 }
 
 #[tokio::test]
+async fn a_renewal_reaches_back_to_a_retained_timestamp_only_in_its_newer_form() {
+    let at = |second: u64| Timestamp::from_millis(second * 1000);
+    for (retention, since, expected) in [
+        (HOUR, Operation::SinceReadable { at: at(2) }, at(2)),
+        (HOUR, Operation::Since { at: at(2) }, at(9)),
+        (Duration::ZERO, Operation::SinceReadable { at: at(2) }, at(9)),
+        (Duration::ZERO, Operation::Since { at: at(2) }, at(9)),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, mut machine) = replica(dir.path(), retention);
+        let command = |operations| Command { session: None, conditions: Vec::new(), operations };
+        let brief = command(vec![Operation::PinSnapshot { keep_ms: 1000 }]);
+        let renewal = command(vec![Operation::PinSnapshot { keep_ms: 1000 }, since]);
+        let entries = [batch(1, at(2), &[brief]), batch(2, at(5), &[put(b"a", b"")]), batch(3, at(9), &[renewal])];
+        apply(&mut machine, &entries).await;
+        let pinned: Vec<_> = engine.pinned_snapshots(SHARD).iter().map(|pin| pin.at).collect();
+        assert_eq!(pinned, [expected], "{retention:?}");
+    }
+}
+
+#[tokio::test]
 async fn an_idle_shard_needs_one_commit_to_drop_the_old_versions_of_an_ended_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
