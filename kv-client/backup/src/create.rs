@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
-use kv_client::Client;
 use kv_client::latest::admin::{ListKeyspacesRequest, ListShardsRequest};
 use kv_client::latest::bulk::Limiter;
 use kv_client::latest::changefeed::barrier_timestamp;
+use kv_client::{Client, Consistency};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::keyspace_range;
@@ -28,6 +28,7 @@ use crate::manifest::{FORMAT, KeyspaceBackup, Manifest, Settings, to_file};
 use crate::pipeline::CopiedPart;
 use crate::plan::{Plan, PlannedKeyspace, Range, id, position, to_text};
 use crate::progress::Progress;
+use crate::standby::{StandbyState, is_standby};
 use crate::target::Target;
 use crate::users::Users;
 
@@ -160,6 +161,7 @@ async fn copy(
     progress.begin(plan.keyspaces.iter().map(|planned| planned.bytes).fold(0, u64::saturating_add));
     let mut keyspaces = BTreeMap::new();
     let mut counts = KeyCounts::default();
+    let mut standbys = standby_states(client, plan).await?;
     for planned in &plan.keyspaces {
         let keyspace = client.keyspace(&planned.name);
         let keys = match &planned.sealed_for {
@@ -181,10 +183,27 @@ async fn copy(
             None => copier.all().await?,
         };
         check_not_recreated(client, planned).await?;
-        keyspaces.insert(planned.name.clone(), listed(plan, planned, is_incremental, copied)?);
+        let standby = standbys.remove(&planned.keyspace_id);
+        keyspaces.insert(planned.name.clone(), listed(plan, planned, is_incremental, standby, copied)?);
         counts.keys.extend(copier.user_keys.get().map(|keys| (planned.name.clone(), keys)));
     }
     Ok((keyspaces, counts))
+}
+
+/// Returns the state of each planned standby keyspace at the backup's snapshot, by keyspace ID.
+async fn standby_states(client: &Client, plan: &Plan) -> Result<BTreeMap<u32, StandbyState>> {
+    let mut states = BTreeMap::new();
+    for keyspace in keyspaces::serving(client).await? {
+        let id = keyspace.keyspace_id;
+        let is_planned = plan.keyspaces.iter().any(|planned| planned.keyspace_id == id);
+        // A keyspace that has taken over since the snapshot still had its bookmark then.
+        let Some(link) = keyspace.link.filter(|_| is_planned) else { continue };
+        let name = keyspace.name;
+        let state = StandbyState::read(&client.keyspace(&name), Consistency::Snapshot { at: plan.at() }).await;
+        let state = state.doing(|| format!("read the replication state of keyspace {name}"))?;
+        states.extend(state.or(is_standby(&link).then_some(StandbyState::Waiting)).map(|state| (id, state)));
+    }
+    Ok(states)
 }
 
 /// Refuses a keyspace that has replaced the planned one. A read of changed keys would succeed in it, and record them
@@ -201,6 +220,7 @@ fn listed(
     plan: &Plan,
     planned: &PlannedKeyspace,
     is_incremental: bool,
+    standby: Option<StandbyState>,
     copied: Vec<CopiedPart>,
 ) -> Result<KeyspaceBackup> {
     let is_plaintext = planned.sealed_for.is_none() && plan.backup_key_id.is_none();
@@ -217,6 +237,7 @@ fn listed(
         backup_key_id: plan.backup_key_id,
         is_incremental,
         has_etcd_versions: planned.has_etcd_versions,
+        standby,
         entries: copied.iter().map(|(_, end)| end.entries).fold(0, u64::saturating_add),
         bytes: copied.iter().map(|(_, end)| end.bytes).fold(0, u64::saturating_add),
         digest: if is_plaintext { digest.to_hex() } else { String::new() },

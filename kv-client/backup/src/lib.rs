@@ -57,6 +57,7 @@ pub mod key_counts;
 pub mod listing;
 pub mod plan;
 pub mod manifest;
+pub mod standby;
 pub mod target;
 pub mod local;
 mod s3;

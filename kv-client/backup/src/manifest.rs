@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::error::{BackupError, Result};
+use crate::standby::StandbyState;
 
 /// The format version that this build writes, and the newest that it reads.
 pub(crate) const FORMAT: u32 = 1;
@@ -68,6 +69,9 @@ pub struct KeyspaceBackup {
     /// Whether all keys are known to have etcd's `version` and `create_revision`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_etcd_versions: bool,
+    /// The keyspace's state at the snapshot, if it was a standby. Earlier releases record none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<StandbyState>,
     /// The number of entries in all files.
     pub entries: u64,
     /// The total size of their keys and values.
@@ -85,6 +89,12 @@ impl KeyspaceBackup {
     /// Returns the [`Keyspace::store_id`], which a replacement keeps together with the tenant and the grants.
     pub(crate) fn store_id(&self) -> u32 {
         self.original_id.unwrap_or(self.keyspace_id)
+    }
+
+    /// Returns whether the keyspace with these IDs is this one, or one of them has replaced the other. The store IDs
+    /// alone do not tell, because an earlier build recorded no original ID.
+    pub(crate) fn is_same_keyspace(&self, keyspace_id: u32, store_id: u32) -> bool {
+        self.keyspace_id == keyspace_id || self.store_id() == store_id
     }
 
     /// Returns whether the files are encrypted.
@@ -229,6 +239,13 @@ impl Manifest {
     #[must_use]
     pub fn encrypted_tenants(&self) -> BTreeSet<&str> {
         self.keyspaces.values().filter_map(|keyspace| keyspace.sealed_for.as_deref()).collect()
+    }
+
+    /// Returns a warning for each keyspace that was an inconsistent standby.
+    #[must_use]
+    pub fn standby_warnings(&self) -> Vec<String> {
+        let copy = format!("backup {}", self.id);
+        self.keyspaces.iter().filter_map(|(name, keyspace)| keyspace.standby?.warning(name, &copy)).collect()
     }
 
     /// Returns the number of entries in all keyspaces.

@@ -341,6 +341,7 @@ pub async fn restore_keyspaces<'c>(
             warnings.extend(source.sweep_warning(client).await);
         }
         warnings.extend(source.renumbering_warning());
+        warnings.extend(source.standby_warning());
         warnings.extend(replacements.warnings(options.destination(source.from), source.bytes()));
     }
     let resumed = jobs.iter().filter(|job| matches!(job.work, Work::Resume | Work::Skip));
@@ -358,7 +359,7 @@ fn is_recreated(name: &str, now: &KeyspaceBackup, start: &Manifest, users: Optio
     if let Some(users) = users {
         return users.record_of(now).is_none() && users.keyspaces.iter().any(|old| old.name == name);
     }
-    start.keyspaces.get(name).is_some_and(|old| old.keyspace_id != now.keyspace_id && old.store_id() != now.store_id())
+    start.keyspaces.get(name).is_some_and(|old| !now.is_same_keyspace(old.keyspace_id, old.store_id()))
 }
 
 /// Warns if a restore overwrites the unfinished work of another one, whose other keys then remain.

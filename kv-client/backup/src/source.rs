@@ -45,6 +45,18 @@ impl Source<'_> {
             .then(|| format!("the backup of keyspace {} predates feature level {ETCD_COPIES}, {effect}", self.from))
     }
 
+    /// Warns if the keyspace was a standby that was, or may have been, inconsistent at the restored time.
+    pub(crate) fn standby_warning(&self) -> Option<String> {
+        let (manifest, backup) = self.levels.last()?;
+        let state = backup.standby?;
+        let of_backup = state.warning(self.from, &format!("backup {}", manifest.id));
+        if self.at <= manifest.timestamp() {
+            return of_backup;
+        }
+        let what = of_backup.unwrap_or_else(|| format!("keyspace {} was a standby", self.from));
+        Some(format!("{what}; the restore does not check whether it was consistent at the later time"))
+    }
+
     /// Returns the size of the keys and values in all backups, where a key may occur several times.
     pub(crate) fn bytes(&self) -> u64 {
         self.levels.iter().map(|(_, backup)| backup.bytes).fold(0, u64::saturating_add)

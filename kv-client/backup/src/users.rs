@@ -112,8 +112,7 @@ impl Users {
     /// Returns the record of a backed-up keyspace, or of the etcd keyspace that it has replaced since.
     pub(crate) fn record_of(&self, backup: &KeyspaceBackup) -> Option<&Keyspace> {
         let mut keyspaces = self.keyspaces.iter().filter(|keyspace| !keyspace.is_staging());
-        keyspaces
-            .find(|keyspace| keyspace.keyspace_id == backup.keyspace_id || keyspace.store_id() == backup.store_id())
+        keyspaces.find(|keyspace| backup.is_same_keyspace(keyspace.keyspace_id, keyspace.store_id()))
     }
 
     /// Returns the name of the tenant that owned a keyspace, unless it was erased.

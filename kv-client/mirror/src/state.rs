@@ -78,6 +78,7 @@ pub enum Phase {
     Following,
 }
 
+/// [`kv_backup::standby`] also reads the fields that determine the phase.
 #[derive(Clone, PartialEq, Message)]
 struct StoredState {
     #[prost(uint32, tag = "1")]
@@ -164,6 +165,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use kv_backup::standby::StandbyState;
     use kv_client::latest::data;
 
     use super::*;
@@ -231,6 +233,21 @@ mod tests {
         assert_eq!(State::from_bytes(&first.to_bytes(undo, false)), Some(first), "nothing was compared yet");
         let all = State { compared: None, ..state };
         assert_eq!(State::from_bytes(&all.to_bytes(undo, false)), Some(all), "all was");
+    }
+
+    #[test]
+    fn a_backup_reads_the_same_phase_from_a_stored_state() {
+        let following = State { whole: Timestamp(4), ..State::default() };
+        let comparing = State { compared: Some(Bytes::new()), ..following.clone() };
+        for (state, phase, expected) in [
+            (State { whole: Timestamp(0), ..comparing.clone() }, Phase::Copying, StandbyState::Copying),
+            (State { is_torn: true, ..following.clone() }, Phase::CatchingUp, StandbyState::CatchingUp),
+            (comparing, Phase::Comparing, StandbyState::Comparing),
+            (following, Phase::Following, StandbyState::Following),
+        ] {
+            let read = StandbyState::from_bookmark(&state.to_bytes(UndoLog::LARGEST, true));
+            assert_eq!((state.phase(), read), (phase, Some(expected)));
+        }
     }
 
     #[test]

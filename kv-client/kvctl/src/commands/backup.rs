@@ -132,6 +132,7 @@ impl Context {
                         hint.map_or_else(|| "no backups".to_owned(), |hint| format!("no backups here; {hint}"));
                     if listed.is_empty() { nothing } else { table(&listed, &counts).render(style) }
                 })?;
+                finished(&listed).for_each(|manifest| self.warn_of_standbys(manifest));
                 match ranges {
                     Ok(ranges) => ranges.iter().try_for_each(|cluster| cluster.show(&self.output))?,
                     Err(error) => self.output.alert(&format!("warning: the restorable times are unknown: {error}")),
@@ -187,6 +188,7 @@ impl Context {
             let size = human::size(manifest.bytes());
             format!("backup {} of {} in {target}: {keys}, {size}", manifest.id, names(&manifest))
         })?;
+        self.warn_of_standbys(&manifest);
         for finding in restores::of_keyspaces(&self.client, manifest.keyspaces.keys()).await {
             self.output.alert(&format!("warning: {}, and so does this backup", finding.what));
         }
@@ -194,6 +196,12 @@ impl Context {
         let catalog = if tenants.is_empty() { Catalog::default() } else { self.catalog_or_default().await };
         self.show_restore_needs(&RestoreNeeds::of_backup(manifest.backup_key_ids(), tenants, &catalog));
         Ok(Exit::Ok)
+    }
+
+    fn warn_of_standbys(&self, manifest: &Manifest) {
+        for warning in manifest.standby_warnings() {
+            self.output.alert(&format!("warning: {warning}"));
+        }
     }
 
     /// Reads the catalog for a hint, so a failure fails no command.
@@ -293,6 +301,7 @@ fn manifest_json(manifest: &Manifest, counts: &KeyCounts) -> Value {
             "sealed": keyspace.is_encrypted(),
             "backup_key": keyspace.backup_key_id.map(backup_key),
             "incremental": keyspace.is_incremental,
+            "standby": keyspace.standby,
         })
     });
     json!({
@@ -306,6 +315,7 @@ fn manifest_json(manifest: &Manifest, counts: &KeyCounts) -> Value {
         "entries": manifest.entries(),
         "bytes": manifest.bytes(),
         "users": manifest.users.is_some(),
+        "warnings": manifest.standby_warnings(),
         "restore_needs": {
             "backup_keys": manifest.backup_key_ids().into_iter().map(backup_key).collect::<Vec<_>>(),
             "tenants": manifest.encrypted_tenants(),

@@ -1,5 +1,5 @@
 //! Doctor rules for backup schedules that fail, are overdue, leave a keyspace out, name a deleted one or
-//! copied an unfinished restore.
+//! copied an unfinished restore or an inconsistent standby.
 
 use std::time::Duration;
 
@@ -41,12 +41,10 @@ fn incomplete(schedule: &BackupSchedule) -> Option<Finding> {
     let warning = schedule.state.as_ref().map(|state| &state.warning).filter(|warning| !warning.is_empty())?;
     let subject = format!("schedule {}", schedule.name);
     let found = finding(Severity::Warning, "backup-incomplete", &subject, format!("in {subject}, {warning}"));
-    Some(
-        found.help(
-            "take another backup when the restore has ended",
-            format!("kvctl backup schedule run {}", schedule.name),
-        ),
-    )
+    Some(found.help(
+        "take another backup when the restore has ended or the standby is following",
+        format!("kvctl backup schedule run {}", schedule.name),
+    ))
 }
 
 /// Reports a keyspace that a schedule names and skips. No `keyspaces` means that the cluster did not list them.

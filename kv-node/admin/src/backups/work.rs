@@ -38,7 +38,6 @@ use kv_node_state::cluster::editor::EditOptions;
 use kv_node_state::connections::limits::NODE_AGENT;
 use kv_node_state::node::NodeShared;
 use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
-use kv_proto::words::short_list;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{self, Scope, contain_future};
 use tokio::runtime::{Builder, Handle};
@@ -49,6 +48,7 @@ use tokio_util::sync::CancellationToken;
 use super::due::{BackupDue, due, due_now, latest_state};
 use super::restorable::Restorable;
 use super::target_check;
+use super::warning::warning;
 
 /// Interval between reads of the schedules from the catalog.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,9 +67,6 @@ const ARCHIVE_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Timeout for saving a schedule's state in the catalog.
 const SAVE_STATE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The most keyspaces that the warning about a backup names. The catalog stores the warning.
-const KEYSPACES_NAMED_MAX: usize = 10;
 
 /// Runs the worker on the calling thread until cancelled.
 pub(super) fn run(shared: Arc<NodeShared>, node_runtime: Handle, until: &CancellationToken) {
@@ -109,14 +106,6 @@ struct Completed {
     manifest: Manifest,
     /// Why the backup may be incomplete; usually empty.
     warning: String,
-}
-
-fn restore_warning(backup_id: &str, unfinished: &[&String]) -> String {
-    if unfinished.is_empty() {
-        return String::new();
-    }
-    let names = short_list(unfinished, KEYSPACES_NAMED_MAX);
-    format!("backup {backup_id} may be incomplete, because a restore into {names} was running or had been interrupted")
 }
 
 /// Returns the keyspaces that a schedule names, without deleted ones. If all are deleted it returns all, so that the
@@ -275,11 +264,8 @@ impl Worker {
             Err(error) => Err(error),
         };
         match &made {
-            Ok(Completed { manifest, warning }) => {
+            Ok(Completed { manifest, .. }) => {
                 log::info!(schedule = schedule.name, backup = manifest.id, "a backup is done");
-                if !warning.is_empty() {
-                    log::warn!(schedule = schedule.name, warning, "a backup has copied an unfinished restore");
-                }
             }
             Err(error) => log::warn!(schedule = schedule.name, %error, "a backup failed"),
         }
@@ -332,7 +318,13 @@ impl Worker {
         let after = unfinished_restores(&self.client, manifest.keyspaces.keys().cloned().collect()).await;
         let is_unfinished = |name: &&String| before.contains_key(*name) || after.contains_key(*name);
         let unfinished: Vec<&String> = manifest.keyspaces.keys().filter(is_unfinished).collect();
-        Ok(Completed { warning: restore_warning(&manifest.id, &unfinished), manifest })
+        let warning = warning(&manifest, &unfinished);
+        if !unfinished.is_empty() {
+            log::warn!(schedule = schedule.name, warning, "a backup has copied an unfinished restore");
+        } else if !warning.is_empty() {
+            log::warn!(schedule = schedule.name, warning, "a backup has copied an inconsistent standby");
+        }
+        Ok(Completed { manifest, warning })
     }
 
     /// Opens the target, and checks that it is the same storage that received the schedule's earlier backups.

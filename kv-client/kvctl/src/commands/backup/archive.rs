@@ -73,6 +73,7 @@ impl Context {
         };
         let report = |made: Result<Manifest, BackupError>| match made {
             Ok(baseline) => {
+                self.warn_of_standbys(&baseline);
                 let names: Vec<_> = baseline.keyspaces.keys().map(|name| values::show(name.as_bytes())).collect();
                 let at = human::datetime(baseline.timestamp().millis());
                 self.output

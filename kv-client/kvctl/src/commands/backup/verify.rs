@@ -69,6 +69,7 @@ impl Context {
         if args.backup.is_none() {
             warnings.extend(damaged_after(&target, &id).await.map_err(failed)?);
         }
+        warnings.extend(manifest.standby_warnings());
         let absent = keyspaces.iter().filter(|name| !manifest.keyspaces.contains_key(*name));
         warnings.extend(absent.map(|name| format!("backup {id} has no keyspace {name:?}")));
         let json = json!({

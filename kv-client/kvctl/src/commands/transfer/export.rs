@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kv_backup::create::SnapshotPins;
+use kv_backup::keyspaces::serving;
+use kv_backup::standby::{StandbyState, is_standby};
 use kv_client::latest::bulk::Limiter;
 use kv_client::{Consistency, Scan};
 use kv_proto::limits::PAGE_ENTRIES_MAX;
@@ -113,9 +115,11 @@ impl Context {
         let (scan, selection) = self.exported(args)?;
         let write_failure = |error: io::Error| Failure::local("write", Path::new(&written_name(&args.file)), &error);
         let (writer, destination) = open(args, format)?;
-        for finding in restores::of_keyspaces(&self.client, [&self.global.keyspace]).await {
-            self.output.alert(&format!("warning: {}, and so does this export", finding.what));
-        }
+        let unfinished = restores::of_keyspaces(&self.client, [&self.global.keyspace]).await;
+        let mut warnings: Vec<_> =
+            unfinished.iter().map(|finding| format!("{}, and so does this export", finding.what)).collect();
+        let alert = |warning: &String| self.output.alert(&format!("warning: {warning}"));
+        warnings.iter().for_each(alert);
         let mut pins = SnapshotPins::default();
         let at = match self.global.consistency {
             _ if args.no_snapshot => None,
@@ -173,6 +177,8 @@ impl Context {
             copied = copy => copied?,
             never = pins.keep() => match never {},
         };
+        let standby = self.standby_warning(consistency, counts.entries == 0).await;
+        warnings.extend(standby.inspect(alert));
         drop(pins);
         join(spawn_blocking(|| writer.finish())).await.map_err(write_failure)?;
         destination.commit(args.overwrite)?;
@@ -184,9 +190,33 @@ impl Context {
         }
         let file = args.file.display().to_string();
         let snapshot = at.map(|at| at.0.to_string());
-        let json = json!({ "file": file, "entries": counts.entries, "bytes": counts.bytes, "snapshot": snapshot });
+        let ExportCounts { entries, bytes } = counts;
+        let json =
+            json!({ "file": file, "entries": entries, "bytes": bytes, "snapshot": snapshot, "warnings": warnings });
         self.output.show(json, |_| format!("{} in {file}", counts.text()))?;
         Ok(exit)
+    }
+
+    /// Warns if the keyspace is a standby, and the export may not be a state that the primary had.
+    async fn standby_warning(&self, consistency: Consistency, is_empty: bool) -> Option<String> {
+        let name = &self.global.keyspace;
+        let state = match StandbyState::read(&self.here(), consistency).await {
+            Ok(None) if is_empty => self.is_standby().await.then_some(StandbyState::Waiting),
+            Ok(state) => state,
+            Err(_) => self.is_standby().await.then_some(StandbyState::Unknown),
+        };
+        match state? {
+            StandbyState::Following if !matches!(consistency, Consistency::Snapshot { .. }) => Some(format!(
+                "keyspace {name} is a standby, so this export is consistent only if its replication was stopped"
+            )),
+            state => state.warning(name, "this export"),
+        }
+    }
+
+    /// Needs the permission to observe, which an export does not, so it is asked only if the bookmark does not tell.
+    async fn is_standby(&self) -> bool {
+        let listed = serving(&self.client).await.unwrap_or_default();
+        listed.iter().any(|one| one.name == self.global.keyspace && one.link.as_ref().is_some_and(is_standby))
     }
 
     fn report_damaged(&self, keys: &[Bytes]) -> Exit {
