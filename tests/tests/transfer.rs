@@ -6,4 +6,6 @@ mod mirror;
 mod mirror_rows;
 mod replicate;
 mod replicate_end;
+mod replicate_orders;
 mod slow_links;
+mod standby_copies;

@@ -180,11 +180,7 @@ impl Follower {
     /// Takes over from the current process for a switchover. This follower's link has just replaced link number
     /// `replaced`, whose progress it inherits.
     pub(crate) async fn take_over(&self, replaced: u64) -> Result<Replication<'_>> {
-        let mut writer = FencedWriter::take(&self.target, self.owner).await?;
-        if let Some(writer) = writer.as_mut().filter(|writer| writer.state.link == replaced) {
-            writer.state.link = self.link;
-            writer.heartbeat().await?;
-        }
+        let writer = FencedWriter::take(&self.target, self.owner, replaced, self.link).await?;
         self.begin(writer, Duration::ZERO).await
     }
 

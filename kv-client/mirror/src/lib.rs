@@ -13,6 +13,7 @@
 pub mod fuzzing;
 pub mod postgres;
 pub mod switch;
+pub mod abort;
 pub mod standby;
 pub mod pair;
 pub mod follower;

@@ -128,7 +128,7 @@ pub async fn check_recreated(pair: &Pair, source: &Keyspace, options: LinkOption
 }
 
 /// Makes a standby writable without contacting its primary, and returns its last replication state. Also makes a former
-/// primary writable again after a switchover.
+/// primary writable again after a switchover, which is safe only after [`crate::abort::fence_standby`].
 ///
 /// # Errors
 /// If the standby is inconsistent and `force` is not set, or the cluster does not respond. The call can be repeated.
@@ -156,7 +156,9 @@ pub async fn promote_with(client: &Client, standby: &Standby, options: PromoteOp
         return Ok(None);
     }
     // Fence off any replicating process, so that the state read here is final.
-    let mut writer = FencedWriter::take(&client.keyspace(name).following(link.number), rand::random()).await?;
+    let keyspace = client.keyspace(name).following(link.number);
+    let owner = rand::random();
+    let mut writer = FencedWriter::take(&keyspace, owner, link.number, link.number).await?;
     let mut last = standby.with(writer.as_ref().map(|writer| writer.state.clone()));
     if let Some(writer) =
         writer.as_mut().filter(|writer| options.rolls_back && writer.undo.is_complete && last.needs_rollback())
@@ -171,14 +173,24 @@ pub async fn promote_with(client: &Client, standby: &Standby, options: PromoteOp
         writer.discard_undo_log().await?;
     }
     make_writable(client, name, link).await?;
+    // If this process has stalled, a replicating process has taken over and applied more changes.
+    if let Some(stored) = read(&client.keyspace(name)).await?.filter(|stored| stored.state.owner != owner) {
+        last = standby.with(Some(stored.state));
+    }
+    tidy_up(client, name).await?;
+    if !last.is_whole() && !options.force {
+        let why = format!(
+            "keyspace {name} accepts writes, but is not a consistent copy: replication resumed during the promotion"
+        );
+        return Err(MirrorError::refused(why, "check its data, which may include parts of transactions"));
+    }
     Ok(last.state)
 }
 
 /// Makes a standby accept writes from all clients, provided that its link is still `link`.
 pub(crate) async fn make_writable(client: &Client, name: &str, link: &KeyspaceLink) -> Result<()> {
     let link = KeyspaceLink { role: LinkRole::TookOver.into(), ..link.clone() };
-    with_retries(|| set_link(client, name, link.clone())).await?;
-    tidy_up(client, name).await.map(drop)
+    with_retries(|| set_link(client, name, link.clone())).await.map(drop)
 }
 
 /// Deletes the replication state of a promoted keyspace. Returns whether it still existed.

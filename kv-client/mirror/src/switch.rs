@@ -6,13 +6,16 @@
 //!
 //! A failure before the last step unfreezes the primary, and the command can be repeated. Each switchover gives the
 //! standby a new link number, which acts as a fencing token: of concurrent switchovers only the last can make the
-//! standby writable, and each undoes only its own freeze.
+//! standby writable, and each undoes only its own freeze. A freeze that has replaced another one is undone only after
+//! the standby is fenced, because the other switchover may be about to make it writable.
 //!
 //! Invariants: the clusters never both accept writes; the standby has every write that the primary acknowledged before
 //! it becomes writable.
 //!
-//! Not here: refusing writes (kv-node's catalog); failover without the primary (`standby`).
+//! Not here: refusing writes (kv-node's catalog); failover without the primary (`standby`); an operator's abort
+//! (`abort`).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join, try_join_all};
@@ -21,12 +24,13 @@ use kv_client::latest::admin::{
 };
 use kv_client::{Client, Timestamp};
 use tokio::sync::Barrier;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::abort::FencedStandby;
 use crate::error::{ErrorContext as _, MirrorError, Result};
 use crate::follower::{Follower, Replication};
 use crate::pair::{LinkOptions, Pair, STANDBY_ROLES, is_linked, keyspaces, set_link};
-use crate::standby::{check_recreated, make_writable, with_retries};
+use crate::standby::{check_recreated, make_writable, tidy_up, with_retries};
 use crate::state::{Phase, State};
 use crate::writer::read;
 
@@ -36,6 +40,9 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for all of the primary's nodes to respond before the switchover starts.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The time for a cluster to list its promoted keyspaces. A rollback waits for it while the primary is frozen.
+const PROMOTION_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How often the nodes' catalog versions are checked.
 const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -43,12 +50,13 @@ const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FROZEN_ADVICE: &str =
     "run the same command again to continue, or undo it with kvctl replicate promote --only on the primary";
 
+/// The advice if another process has interfered.
+const CHECK_ADVICE: &str = "check kvctl replicate status on both clusters";
+
 /// A standby keyspace that is about to take over.
 struct Successor {
     follower: Follower,
-    link: KeyspaceLink,
-    /// The number of its previous link.
-    replaced: u64,
+    standby: FencedStandby,
 }
 
 /// A keyspace of the primary that this switchover has frozen.
@@ -57,6 +65,8 @@ struct FrozenKeyspace {
     number: u64,
     /// The link to restore if the switchover is rolled back.
     before: KeyspaceLink,
+    /// Whether the keyspace certainly accepted writes until this freeze, so that no other switchover can complete.
+    was_writable: bool,
 }
 
 /// Switches keyspaces over to the standby, and returns the final timestamp of each. Calls `on_freeze` when the primary
@@ -83,20 +93,56 @@ pub async fn switch(
     on_freeze();
     let mut frozen = Vec::new();
     if let Err(error) = hand_over(pair, &mut copies, &mut frozen, force).await {
-        return Err(roll_back(source, &frozen, error).await);
+        return Err(roll_back(pair, &successors, &frozen, error).await);
     }
-    let opening = successors.iter().map(|successor| make_writable(target, successor.follower.name(), &successor.link));
+    let opening = successors.iter().map(|successor| open(target, successor));
     let names = successors.iter().map(|successor| successor.follower.name());
     if let Some((names, error)) = failed(names.zip(join_all(opening).await)) {
-        let why = format!("{error}; these keyspaces may now refuse writes in both clusters: {names}");
-        return Err(MirrorError::refused(why, "run the same command again to continue"));
+        return Err(if error.is_refused() {
+            let why = format!("another process has aborted or repeated the switchover of {names}: {error}");
+            MirrorError::refused(why, CHECK_ADVICE)
+        } else {
+            let why = format!("{error}; these keyspaces may now refuse writes in both clusters: {names}");
+            MirrorError::refused(why, "run the same command again to continue")
+        });
     }
+    check_still_closed(source, &frozen).await?;
     let reached = |copy: Replication<'_>| copy.writer.state.place.reached;
     Ok(successors
         .iter()
         .map(|successor| successor.follower.name().to_owned())
         .zip(copies.into_iter().map(reached))
         .collect())
+}
+
+/// Makes a standby writable, unless another process has fenced it.
+async fn open(target: &Client, successor: &Successor) -> Result<()> {
+    let name = successor.follower.name();
+    make_writable(target, name, &successor.standby.link()).await?;
+    tidy_up(target, name).await.map(drop)
+}
+
+/// Fails if the primary was unfrozen without a fence: with `--force`, or by kvctl 0.1.1 or earlier.
+async fn check_still_closed(source: &Client, frozen: &[FrozenKeyspace]) -> Result<()> {
+    let promoted = promoted(source).await;
+    // A lower number is from a node that lags.
+    let is_reopened = |one: &&FrozenKeyspace| promoted.get(&one.name).is_some_and(|number| *number > one.number);
+    let reopened: Vec<_> = frozen.iter().filter(is_reopened).map(|one| one.name.as_str()).collect();
+    if reopened.is_empty() {
+        return Ok(());
+    }
+    let why = format!(
+        "both clusters accept writes to {}: the old primary was promoted during the switchover",
+        reopened.join(", ")
+    );
+    Err(MirrorError::refused(why, "stop the clients of one cluster, and export the writes that only that cluster has"))
+}
+
+/// Returns the link number of each keyspace that has taken over, or nothing if the cluster does not respond.
+async fn promoted(client: &Client) -> BTreeMap<String, u64> {
+    let Ok(Ok(listed)) = timeout(PROMOTION_CHECK_TIMEOUT, keyspaces(client)).await else { return BTreeMap::new() };
+    let number = |link: KeyspaceLink| (link.role() == LinkRole::TookOver).then_some(link.number);
+    listed.into_iter().filter_map(|keyspace| Some((keyspace.name, number(keyspace.link?)?))).collect()
 }
 
 /// Returns the names of the keyspaces that failed, and one of their errors.
@@ -110,17 +156,19 @@ async fn successors(pair: &Pair, sources: &[Keyspace]) -> Result<Vec<Successor>>
     let target = &pair.target.client;
     let id = pair.source.id().await?;
     let listed = keyspaces(target).await?;
+    let target_id = pair.target.id().await?;
     let mut following = Vec::new();
     for keyspace in sources {
         let name = &keyspace.name;
         let linked = listed.iter().find(|other| other.name == *name);
-        match linked.filter(|linked| is_linked(linked, &STANDBY_ROLES, &id)).and_then(|linked| linked.link.clone()) {
-            Some(link) => {
+        refuse_other_successor(keyspace, &target_id)?;
+        match linked.filter(|linked| is_linked(linked, &STANDBY_ROLES, &id)) {
+            Some(linked) => {
                 let state = read(&target.keyspace(name)).await?.map(|stored| stored.state);
                 refuse_partial(name, state.as_ref())?;
-                let options = LinkOptions { merges: link.role() == LinkRole::Merges, overwrites: false };
+                let options = LinkOptions { merges: is_linked(linked, &[LinkRole::Merges], &id), overwrites: false };
                 check_recreated(pair, keyspace, options).await?;
-                following.push((keyspace, link));
+                following.push((keyspace, linked));
             }
             None if is_done(keyspace, linked) => {}
             None => {
@@ -134,14 +182,9 @@ async fn successors(pair: &Pair, sources: &[Keyspace]) -> Result<Vec<Successor>>
         }
     }
     let mut successors = Vec::new();
-    for (keyspace, link) in following {
-        let replaced = link.number;
-        let linked = set_link(target, &keyspace.name, link).await?;
-        successors.push(Successor {
-            follower: pair.follower(keyspace, &linked),
-            link: linked.link.unwrap_or_default(),
-            replaced,
-        });
+    for (keyspace, linked) in following {
+        let standby = FencedStandby::fence(target, linked).await?;
+        successors.push(Successor { follower: pair.follower(keyspace, &standby.keyspace), standby });
     }
     Ok(successors)
 }
@@ -150,6 +193,14 @@ async fn successors(pair: &Pair, sources: &[Keyspace]) -> Result<Vec<Successor>>
 fn is_done(source: &Keyspace, target: Option<&Keyspace>) -> bool {
     let role = |keyspace: &Keyspace| keyspace.link.as_ref().map(KeyspaceLink::role);
     role(source) == Some(LinkRole::HandedOver) && target.and_then(role) == Some(LinkRole::TookOver)
+}
+
+/// Refuses a keyspace that was handed over to another standby, which may have taken over.
+fn refuse_other_successor(source: &Keyspace, target_id: &str) -> Result<()> {
+    let is_other = |link: &&KeyspaceLink| link.role() == LinkRole::HandedOver && link.cluster_id != target_id;
+    let Some(KeyspaceLink { cluster_id, address, .. }) = source.link.as_ref().filter(is_other) else { return Ok(()) };
+    let why = format!("keyspace {} was already handed over to cluster {cluster_id} at {address}", source.name);
+    Err(MirrorError::refused(why, "abort that switchover first, with kvctl replicate promote --only on the primary"))
 }
 
 fn refuse_partial(name: &str, state: Option<&State>) -> Result<()> {
@@ -163,7 +214,7 @@ fn refuse_partial(name: &str, state: Option<&State>) -> Result<()> {
 /// Catches a standby up, then sends heartbeats until all others have caught up.
 async fn take_over<'a>(successor: &'a Successor, all: &Barrier) -> Result<Replication<'a>> {
     // The standby's nodes may not have learned of the new link yet.
-    let mut copy = with_retries(|| successor.follower.take_over(successor.replaced)).await?;
+    let mut copy = with_retries(|| successor.follower.take_over(successor.standby.replaced)).await?;
     refuse_partial(successor.follower.name(), Some(&copy.writer.state))?;
     // The replicating process may be of an earlier release, or have stopped before the clusters were upgraded.
     copy.include_leases().await?;
@@ -209,11 +260,12 @@ async fn freeze(pair: &Pair, copies: &[Replication<'_>], frozen: &mut Vec<Frozen
     let mut ended = Ok(());
     for (copy, linked) in copies.iter().zip(join_all(linked).await) {
         let name = copy.name().to_owned();
-        let before = listed.iter().find(|keyspace| keyspace.name == name).and_then(|keyspace| keyspace.link.clone());
+        let before = listed.iter().find(|keyspace| keyspace.name == name).cloned().unwrap_or_default();
         match linked {
             Ok(linked) => {
                 let number = linked.link.unwrap_or_default().number;
-                frozen.push(FrozenKeyspace { name, number, before: rollback_link(before) });
+                let was_writable = was_writable_until(&before, number);
+                frozen.push(FrozenKeyspace { name, number, before: rollback_link(before.link), was_writable });
             }
             Err(error) if error.is_transient() => {
                 let why = format!("{error}; keyspace {name} of the primary may now refuse writes");
@@ -223,6 +275,12 @@ async fn freeze(pair: &Pair, copies: &[Replication<'_>], frozen: &mut Vec<Frozen
         }
     }
     ended
+}
+
+/// Returns whether the freeze with this link number has directly replaced the record `before`, and no other freeze. The
+/// number of a new link is the keyspace's next epoch.
+fn was_writable_until(before: &Keyspace, number: u64) -> bool {
+    number == before.epoch + 1 && before.link.as_ref().is_none_or(|link| link.role() != LinkRole::HandedOver)
 }
 
 /// Returns the link that unfreezes a keyspace. If an interrupted switchover had already frozen it, this is the link
@@ -260,7 +318,7 @@ impl FrozenKeyspace {
             return Ok(());
         }
         let why = format!("another process has switched over or promoted keyspace {} in the meantime", self.name);
-        Err(MirrorError::refused(why, "check kvctl replicate status on both clusters"))
+        Err(MirrorError::refused(why, CHECK_ADVICE))
     }
 }
 
@@ -299,19 +357,45 @@ fn behind(NodeListing { node, status, .. }: &NodeListing, version: u64, force: b
 }
 
 /// Unfreezes the keyspaces that this switchover froze, and returns the error to report.
-async fn roll_back(source: &Client, frozen: &[FrozenKeyspace], error: MirrorError) -> MirrorError {
-    let linked = frozen.iter().map(|FrozenKeyspace { name, number, before }| {
-        let link = KeyspaceLink { number: *number, ..before.clone() };
-        with_retries(move || set_link(source, name, link.clone()))
+async fn roll_back(
+    pair: &Pair,
+    successors: &[Successor],
+    frozen: &[FrozenKeyspace],
+    error: MirrorError,
+) -> MirrorError {
+    // An operator may have promoted the standby while this process was stalled.
+    let promoted = promoted(&pair.target.client).await;
+    let unfreezing = successors.iter().filter_map(|successor| {
+        let one = frozen.iter().find(|one| one.name == successor.follower.name())?;
+        Some(async { (one.name.as_str(), unfreeze(pair, successor, one, promoted.contains_key(&one.name)).await) })
     });
-    // A refusal means that another process has replaced the link, which is then not ours to restore.
-    let linked = join_all(linked).await.into_iter().map(|linked| match linked {
+    let Some((names, cause)) = failed(join_all(unfreezing).await.into_iter()) else { return error };
+    let why = format!("{error}; and writes could not be re-enabled on the primary for: {names} ({cause})");
+    MirrorError::refused(why, format!("{CHECK_ADVICE}; unless the standby has taken over, {FROZEN_ADVICE}"))
+}
+
+/// Unfreezes a keyspace, unless its standby has taken over or still can.
+async fn unfreeze(pair: &Pair, successor: &Successor, frozen: &FrozenKeyspace, is_promoted: bool) -> Result<()> {
+    let FrozenKeyspace { name, number, before, was_writable } = frozen;
+    if is_promoted {
+        return Err(MirrorError::refused("the standby has taken over", ""));
+    }
+    let fenced = if *was_writable {
+        None
+    } else {
+        Some(FencedStandby::fence(&pair.target.client, &successor.standby.keyspace).await?)
+    };
+    let link = KeyspaceLink { number: *number, ..before.clone() };
+    let unfrozen = with_retries(|| set_link(&pair.source.client, name, link.clone())).await;
+    if let Some(fenced) = fenced {
+        // A failure costs only a comparison of all keys, and must not hide the cause of the rollback.
+        let _ = fenced.resume_replication().await;
+    }
+    match unfrozen {
+        // A refusal means that another process has replaced the link, which is then not ours to restore.
         Err(error) if !error.is_refused() => Err(error),
         Ok(_) | Err(_) => Ok(()),
-    });
-    let Some((names, _)) = failed(frozen.iter().map(|one| one.name.as_str()).zip(linked)) else { return error };
-    let why = format!("{error}; and writes could not be re-enabled on the primary for: {names}");
-    MirrorError::refused(why, FROZEN_ADVICE)
+    }
 }
 
 #[cfg(test)]
@@ -332,6 +416,17 @@ mod tests {
         assert!(!behind(NodeState::Active, Some(7), false) && !behind(NodeState::Removed, None, false));
         assert!(!behind(NodeState::Active, None, true), "somebody has said that it is gone");
         assert!(behind(NodeState::Active, Some(6), true), "it answers, and can be waited for");
+    }
+
+    #[test]
+    fn a_freeze_is_the_only_one_if_it_directly_follows_a_writable_record() {
+        let record = |role: Option<LinkRole>| {
+            let link = role.map(|role| KeyspaceLink { role: role.into(), ..KeyspaceLink::default() });
+            Keyspace { epoch: 7, link, ..Keyspace::default() }
+        };
+        assert!(was_writable_until(&record(None), 8) && was_writable_until(&record(Some(LinkRole::TookOver)), 8));
+        assert!(!was_writable_until(&record(None), 9), "another freeze may lie between them");
+        assert!(!was_writable_until(&record(Some(LinkRole::HandedOver)), 8));
     }
 
     #[test]

@@ -103,10 +103,14 @@ impl FencedWriter {
         }
     }
 
-    /// Takes over as `owner` immediately, fencing off the current owner.
-    pub(crate) async fn take(keyspace: &Keyspace, owner: u64) -> Result<Option<Self>> {
+    /// Takes over as `owner` immediately, fencing off the current owner. The progress of link number `replaced` passes
+    /// to `link`.
+    pub(crate) async fn take(keyspace: &Keyspace, owner: u64, replaced: u64, link: u64) -> Result<Option<Self>> {
         loop {
-            let Some(known) = read(keyspace).await? else { return Ok(None) };
+            let Some(mut known) = read(keyspace).await? else { return Ok(None) };
+            if known.state.link == replaced {
+                known.state.link = link;
+            }
             match Self::claim(keyspace, known, owner).await {
                 Err(MirrorError::Overtaken(_)) => {}
                 taken => return taken.map(Some),

@@ -3,7 +3,7 @@
 //!
 //! Invariants: the link number is a fencing token. A standby keyspace accepts only writes that carry its current link
 //! number, so a replicator cannot continue after the link was ended or recreated. A switchover ends only links whose
-//! number it knows.
+//! number it knows. No late request reverts a takeover, and a keyspace is handed over to one cluster at a time.
 //!
 //! Not here: replicating the changes (kv-mirror).
 
@@ -60,8 +60,8 @@ fn refusal(link: &KeyspaceLink, number: u64) -> Option<String> {
              switchover` or `promote`)"
         )),
         LinkRole::HandedOver => Some(format!(
-            "{other_cluster} has taken over: write there (`kvctl replicate promote` reverts the switchover if that \
-             cluster has accepted no writes)"
+            "{other_cluster} has taken over: write there (`kvctl replicate promote --only` aborts the switchover if \
+             it is unfinished)"
         )),
         LinkRole::Unspecified | LinkRole::TookOver | LinkRole::Merges | LinkRole::Follows => Some(ended()),
     }
@@ -98,6 +98,22 @@ pub fn update_link(keyspace: &Keyspace, asked: &KeyspaceLink) -> Result<Option<K
             other_cluster(&known)
         );
         return Err(refused(why));
+    }
+    // A takeover keeps the link's number, so the number does not stop a request that was sent before it.
+    if known.role() == LinkRole::TookOver && is_same && is_copy(role) {
+        let why = format!(
+            "keyspace {:?} has taken over from {}, and would lose its writes as a standby",
+            keyspace.name,
+            other_cluster(&known)
+        );
+        return Err(refused(why));
+    }
+    if known.role() == LinkRole::HandedOver && role == LinkRole::HandedOver && !is_same {
+        return Err(refused(format!(
+            "keyspace {:?} was already handed over to {}",
+            keyspace.name,
+            other_cluster(&known)
+        )));
     }
     let number = if keeps_number(&known, role, asked.number) { known.number } else { keyspace.epoch + 1 };
     Ok(Some(KeyspaceLink { number, ..asked.clone() }))
@@ -165,6 +181,20 @@ mod tests {
         assert!(tied(&following, LinkRole::HandedOver, "there").is_err());
         assert_eq!(tied(&keyspace(LinkRole::HandedOver, 0), LinkRole::Follows, "there"), Ok(Some(8)));
         assert!(tied(&Keyspace::default(), LinkRole::Follows, "").is_err());
+    }
+
+    #[test]
+    fn a_takeover_is_final_and_a_keyspace_has_one_successor() {
+        let is_allowed = |known: LinkRole, role: LinkRole, cluster: &str, number| {
+            let asked = KeyspaceLink { role: role.into(), cluster_id: cluster.into(), number, address: String::new() };
+            update_link(&keyspace(known, 5), &asked).is_ok()
+        };
+        for number in [0, 5] {
+            assert!(!is_allowed(LinkRole::TookOver, LinkRole::Follows, "there", number));
+            assert!(!is_allowed(LinkRole::TookOver, LinkRole::Merges, "there", number));
+            assert!(is_allowed(LinkRole::TookOver, LinkRole::HandedOver, "there", number));
+            assert!(!is_allowed(LinkRole::HandedOver, LinkRole::HandedOver, "elsewhere", number));
+        }
     }
 
     #[test]

@@ -1,14 +1,14 @@
 //! `kvctl replicate`: asynchronous replication from a primary cluster to a standby, with planned switchover and
 //! failover.
 //!
-//! Invariants: replication ends only if it is stopped, has no valid token, or has no keyspace left. An incomplete copy
-//! is promoted only with `--rollback` or `--force`.
+//! Invariants: replication ends only if it is stopped, has no valid token, or has no keyspace left.
 //!
 //! Not here: the replication and switchover protocols (kv-mirror); connecting to the primary (`source_cluster`).
 
+mod promote;
 mod view;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 use std::ops::ControlFlow;
@@ -20,15 +20,16 @@ use kv_client::latest::admin::LinkRole;
 use kv_mirror::error::MirrorError;
 use kv_mirror::follower::{Follower, FollowerEvent, can_copy_leases};
 use kv_mirror::pair::{LinkOptions, Pair, PrimaryKeyspaces, Site, merge_obstacle};
-use kv_mirror::standby::{PromoteOptions, Standby, check_recreated, promote_with, standbys, tidy_up};
-use kv_mirror::state::{Phase, State};
+use kv_mirror::standby::{Standby, check_recreated, standbys, tidy_up};
+use kv_mirror::state::Phase;
 use kv_mirror::switch::switch;
 use kv_proto::timestamp;
 use kv_view::human;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use self::view::{end_note, rollback_note, table, to_json, word};
+use self::promote::PromoteArgs;
+use self::view::{end_note, table, to_json, word};
 use crate::commands::transfer::source_cluster::SourceArgs;
 use crate::context::{Context, client, signals};
 use crate::io::duration;
@@ -56,6 +57,9 @@ pub(crate) enum ReplicateCommand {
     #[command(visible_alias = "switch")]
     Switchover(SwitchoverArgs),
     /// Fail over without contacting the primary; writes that were not replicated yet are lost
+    ///
+    /// On a primary that has handed keyspaces over, --only aborts their switchover. That needs the standby, which is
+    /// then the cluster of the --from options. By default it is reached at the address that the switchover used.
     Promote(PromoteArgs),
 }
 
@@ -105,22 +109,6 @@ pub(crate) struct SwitchoverArgs {
     /// Proceed even if nodes of the primary are unreachable; writes that they still acknowledge are lost
     #[arg(long)]
     force: bool,
-}
-
-/// Arguments of `replicate promote`.
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct PromoteArgs {
-    #[command(flatten)]
-    keyspaces: OnlyArgs,
-    /// Also promote keyspaces whose copy is incomplete
-    #[arg(long)]
-    force: bool,
-    /// Return an incomplete copy to its last consistent state, discarding the writes after it
-    #[arg(long)]
-    rollback: bool,
-    /// Do not prompt for confirmation
-    #[arg(long, short)]
-    yes: bool,
 }
 
 /// The latest status of each keyspace, by name.
@@ -311,17 +299,24 @@ impl Context {
     ) -> Result<(), Failure> {
         let name = values::show(follower.name().as_bytes());
         let last_error = LastError::default();
+        let is_switching = Cell::new(false);
         let show = |status| {
             last_error.take();
             let before = statuses.borrow_mut().insert(name.clone(), status);
             if status == FollowerEvent::Waits && before != Some(status) {
-                self.output.note(&format!("keyspace {name}: another process is replicating it; this one waits"));
+                let why = if is_switching.get() {
+                    "a switchover has begun; this process waits for its result"
+                } else {
+                    "another process is replicating it; this one waits"
+                };
+                self.output.note(&format!("keyspace {name}: {why}"));
             }
             if let FollowerEvent::Shows(phase, _) = status
                 && !matches!(before, Some(FollowerEvent::Shows(known, _)) if known == phase)
             {
                 self.output.note(&format!("keyspace {name}: {}", word(phase)));
             }
+            is_switching.set(is_switching.get() && status == FollowerEvent::Waits);
             bar.set(0, summary(&statuses.borrow()));
         };
         loop {
@@ -333,6 +328,7 @@ impl Context {
                     follower = successor;
                     if is_relinked {
                         // A switchover has started, so the error is expected.
+                        is_switching.set(true);
                         continue;
                     }
                 }
@@ -388,6 +384,10 @@ impl Context {
             self.if_stopped(Failure::interrupted(why).advise(advice));
         };
         let reached = switch(&pair, &sources, args.force, frozen).await.map_err(failed)?;
+        for earlier in sources.iter().filter(|source| reached.iter().all(|(name, _)| *name != source.name)) {
+            let name = values::show(earlier.name.as_bytes());
+            self.output.note(&format!("keyspace {name} had already taken over; if by a promotion, it may lack writes"));
+        }
         let one = |(name, at): &(String, kv_client::Timestamp)| json!({ "name": name, "timestamp": at.0.to_string() });
         self.output.show(json!({ "keyspaces": reached.iter().map(one).collect::<Vec<_>>() }), |_| {
             let names: Vec<_> = sources.iter().map(|keyspace| values::show(keyspace.name.as_bytes())).collect();
@@ -407,74 +407,6 @@ impl Context {
             is_tidied |= tidy_up(&self.client, &standby.name).await.map_err(failed)?;
         }
         Ok(is_tidied)
-    }
-
-    async fn promote(&self, args: &PromoteArgs) -> Result<Exit, Failure> {
-        let only = self.chosen(&args.keyspaces.only)?;
-        let mut found = standbys(&self.client, &only).await.map_err(failed)?;
-        let is_tidied = self.end_takeovers(&found).await?;
-        found.retain(|standby| standby.follows() || (!only.is_empty() && standby.link.role() == LinkRole::HandedOver));
-        if found.is_empty() && is_tidied {
-            return Ok(Exit::Ok);
-        }
-        if found.is_empty() {
-            let failure = Failure::no("REFUSED", "no keyspace is replicated from another cluster");
-            return Err(failure.advise("to reclaim a keyspace that was handed over, name it with --only"));
-        }
-        let mut notes = Vec::new();
-        for partial in found.iter().filter(|standby| standby.follows() && !standby.is_whole()) {
-            let can_roll_back =
-                (args.rollback || !args.force) && partial.can_roll_back(&self.client).await.map_err(failed)?;
-            if args.rollback && can_roll_back {
-                notes.push(rollback_note(partial));
-            } else if !args.force {
-                let copy = describe_copy(partial.state.as_ref());
-                let why = format!("keyspace {} is an incomplete copy: {copy}", partial.name);
-                let rollback = if can_roll_back { "--rollback restores its last consistent state; " } else { "" };
-                return Err(Failure::no("REFUSED", why).advise(format!("{rollback}--force promotes it anyway")));
-            }
-        }
-        notes.iter().for_each(|note| self.output.note(note));
-        let options = PromoteOptions { force: args.force, rolls_back: args.rollback };
-        if !args.yes {
-            let names: Vec<_> = found.iter().map(|standby| values::show(standby.name.as_bytes())).collect();
-            let names = names.join(", ");
-            let question = format!("Accept writes to {names}, even if the primary still accepts them too? Type yes:");
-            self.confirm_that(&question, "this may lose the primary's latest writes", "nothing was changed").await?;
-        }
-        let mut done = Vec::new();
-        for standby in found {
-            let doing = promote_with(&self.client, &standby, options);
-            let state = self.writing("promote", doing).await.map_err(failed)?;
-            done.push(Standby { state, ..standby });
-        }
-        let now_ms = timestamp::now_ms();
-        let json = json!({ "keyspaces": done.iter().map(|one| to_json(one, now_ms)).collect::<Vec<_>>() });
-        self.output.show(json, |_| {
-            let line = |standby: &Standby| {
-                let name = values::show(standby.name.as_bytes());
-                let what =
-                    if standby.follows() { describe_copy(standby.state.as_ref()) } else { "it was reclaimed".into() };
-                format!("keyspace {name} accepts writes: {what}")
-            };
-            done.iter().map(line).collect::<Vec<_>>().join("\n")
-        })?;
-        Ok(Exit::Ok)
-    }
-}
-
-/// Describes exactly which of the primary's commits the standby has.
-fn describe_copy(state: Option<&State>) -> String {
-    let Some(state) = state else { return "nothing has been replicated yet".to_owned() };
-    let at = human::datetime(state.place.reached.millis());
-    let whole = human::datetime(state.whole.millis());
-    match state.phase() {
-        Phase::Following => format!("it has all commits up to {at}, and no later ones"),
-        Phase::Copying => "the initial copy has not finished, so keys are missing".to_owned(),
-        Phase::CatchingUp => {
-            format!("it has all commits up to {at} and some later writes, including partial transactions")
-        }
-        Phase::Comparing => format!("it was complete as of {whole}, and has only some later writes"),
     }
 }
 
@@ -509,20 +441,6 @@ mod tests {
     use kv_client::Timestamp;
 
     use super::*;
-
-    #[test]
-    fn the_description_of_a_copy_states_exactly_which_writes_it_has() {
-        let whole = State { whole: Timestamp::from_millis(1_767_225_600_123), ..State::default() };
-        let place = whole.place.clone().with_all_up_to(whole.whole);
-        let following = State { place, ..whole };
-        let said = describe_copy(Some(&following));
-        assert!(said.contains("up to 2026-01-01T00:00:00.123Z, and no later ones"), "{said}");
-        let torn = State { is_torn: true, ..following.clone() };
-        assert!(describe_copy(Some(&torn)).contains("some later writes, including partial transactions"));
-        let copying = State { compared: Some("k".into()), whole: Timestamp(0), ..following };
-        assert!(describe_copy(Some(&copying)).contains("keys are missing"));
-        assert_eq!(describe_copy(None), "nothing has been replicated yet");
-    }
 
     #[test]
     fn the_keyspace_that_is_furthest_behind_is_shown() {

@@ -1,4 +1,5 @@
-//! The `--from*` options of `kvctl replicate`: the endpoints, CA and credentials of the primary cluster.
+//! The `--from*` options of `kvctl replicate`: the endpoints, CA and credentials of the other cluster. That
+//! is the primary, except in the abort of a switchover.
 //!
 //! Invariants: the ID and credentials of one cluster are never sent to the other.
 
@@ -18,16 +19,16 @@ pub(crate) struct SourceArgs {
     /// Addresses of one or more nodes of the primary cluster
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', required_unless_present = "from_context")]
     from: Vec<String>,
-    /// CA of the primary cluster, in the format of --tls-ca
+    /// CA of the other cluster, in the format of --tls-ca
     #[arg(long, value_name = "FILE|SHA256,...")]
     from_tls_ca: Option<String>,
-    /// File with the primary's cluster secret, which grants all permissions
+    /// File with the other cluster's secret, which grants all permissions
     #[arg(long, value_name = "FILE")]
     from_cluster_secret: Option<PathBuf>,
-    /// File with an API key or token for the primary cluster
+    /// File with an API key or token for the other cluster
     #[arg(long, value_name = "FILE", conflicts_with = "from_cluster_secret")]
     from_token: Option<PathBuf>,
-    /// A login to the primary cluster, saved by `kvctl login`
+    /// A login to the other cluster, saved by `kvctl login`
     #[arg(long, value_name = "NAME", conflicts_with_all = ["from_token", "from_cluster_secret"])]
     from_context: Option<String>,
 }
@@ -36,6 +37,14 @@ impl Context {
     /// Returns the global options with compression on by default, because one of the clusters is usually far away.
     pub(crate) fn replication_options(&self) -> GlobalOptions {
         GlobalOptions { compression: self.global.compression.or(Some(CompressionArg::Zstd)), ..self.global.clone() }
+    }
+
+    /// Creates a client for the other cluster. Unless `args` names it, its nodes are at `address`.
+    pub(crate) fn source_or(&self, args: &SourceArgs, address: &str) -> Result<Site, Failure> {
+        if args.from.is_empty() && args.from_context.is_none() {
+            return self.source(&SourceArgs { from: address.split(',').map(str::to_owned).collect(), ..args.clone() });
+        }
+        self.source(args)
     }
 
     /// Creates a client for the primary cluster.
