@@ -13,7 +13,7 @@ use kv_client::Client;
 use kv_client::latest::admin::{Keyspace, KeyspaceLink};
 
 use crate::error::{MirrorError, Result};
-use crate::pair::{Pair, STANDBY_ROLES, is_linked, keyspaces, set_link};
+use crate::pair::{Pair, STANDBY_ROLES, current_keyspace, is_linked, set_link};
 use crate::standby::{Standby, with_retries};
 use crate::state::NO_OWNER;
 use crate::writer::FencedWriter;
@@ -35,9 +35,11 @@ impl FencedStandby {
         let replaced = link.number;
         let keyspace = set_link(client, &known.name, link).await?;
         // A cluster of release 0.1.1 or earlier accepts the request even after a takeover, which changes the lineage.
-        if known.lineage.is_some() && keyspace.lineage != known.lineage {
+        if keyspace.lineage != known.lineage {
             let why = format!("keyspace {} took over for a moment, and is a standby again", known.name);
-            return Err(MirrorError::refused(why, "kvctl replicate promote on the standby keeps its own writes"));
+            let advice =
+                "do not abort again: kvctl replicate promote --force on the standby keeps the writes that it took";
+            return Err(MirrorError::refused(why, advice));
         }
         Ok(Self { client: client.clone(), keyspace, replaced })
     }
@@ -66,13 +68,12 @@ impl FencedStandby {
 /// If the standby has taken over, does not respond, or is not the cluster to which the keyspace was handed over.
 pub async fn fence_standby(pair: &Pair, frozen: &Standby) -> Result<Option<FencedStandby>> {
     let Standby { name, link, .. } = frozen;
-    let found = keyspaces(&pair.target.client).await?.into_iter().find(|keyspace| keyspace.name == *name);
     let id = pair.target.id().await?;
     if id != link.cluster_id {
         let why = format!("{} is cluster {id}, not cluster {}", pair.target.address, link.cluster_id);
         return Err(MirrorError::refused(why, "pass the standby's nodes to --from"));
     }
-    let Some(found) = found else { return Ok(None) };
+    let Some(found) = current_keyspace(&pair.target.client, name).await? else { return Ok(None) };
     if !is_linked(&found, &STANDBY_ROLES, &pair.source.id().await?) {
         let why = format!("keyspace {name} of cluster {id} has taken over, and may have accepted writes");
         let advice = "to switch back, run kvctl replicate run and then switchover against this cluster";

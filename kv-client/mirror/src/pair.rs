@@ -16,7 +16,8 @@ use kv_backup::manifest::Settings;
 use kv_backup::redis_values::user_keys;
 use kv_backup::restore::{create, create_copy};
 use kv_client::Client;
-use kv_client::latest::admin::{Keyspace, KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
+use kv_client::latest::ServiceError;
+use kv_client::latest::admin::{Keyspace, KeyspaceLink, KeyspaceState, LinkRole, UpdateKeyspaceRequest};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::redis_rows::holds_redis_rows;
 
@@ -110,6 +111,19 @@ pub(crate) fn standby_link(keyspace: &Keyspace) -> Option<&KeyspaceLink> {
 /// Returns whether a keyspace is linked, in one of these roles, to the cluster with this ID.
 pub(crate) fn is_linked(keyspace: &Keyspace, roles: &[LinkRole], id: &str) -> bool {
     keyspace.link.as_ref().is_some_and(|link| roles.contains(&link.role()) && link.cluster_id == id)
+}
+
+/// Returns a keyspace as the catalog's leader has it, by an update that changes nothing. A list comes from one node, which
+/// may lag.
+pub(crate) async fn current_keyspace(client: &Client, name: &str) -> Result<Option<Keyspace>> {
+    let request = UpdateKeyspaceRequest { name: name.to_owned(), ..UpdateKeyspaceRequest::default() };
+    match client.admin().latest().update_keyspace(request).await {
+        Err(error) if matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. })) => Ok(None),
+        read => {
+            let keyspace = read.doing(|| format!("read keyspace {name}"))?.keyspace;
+            Ok(keyspace.filter(|keyspace| keyspace.state() != KeyspaceState::Deleting))
+        }
+    }
 }
 
 /// Replaces a keyspace's link.

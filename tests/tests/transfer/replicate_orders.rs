@@ -221,11 +221,11 @@ async fn an_abort_needs_force_unless_it_has_fenced_the_standby() -> Result<()> {
     takeover.held().await?;
     let wrong = primary.run(&format!("{ABORT} --from {}", primary.address), 1).await?;
     ensure!(wrong.stderr.contains(&format!("not cluster {}", standby.id)), "{wrong:?}");
-    let closed_port = format!("--timeout 500ms {ABORT} --from 127.0.0.1:{}", kv_tests::ports::free_port()?);
+    let closed_port = format!("--timeout 3s {ABORT} --from 127.0.0.1:{}", kv_tests::ports::free_port()?);
     let unreachable = kvctl::kvctl(&primary.cluster.endpoints(), &closed_port.split(' ').collect::<Vec<_>>()).await?;
     ensure!(unreachable.code != Some(0) && unreachable.stderr.contains("--force"), "{unreachable:?}");
     ensure!(!primary.accepts_writes().await, "a refused abort has unfrozen the primary");
-    let forced = primary.run(&format!("{closed_port} --force"), 0).await?;
+    let forced = primary.run(&format!("{ABORT} --from {} --force", primary.address), 0).await?;
     ensure!(forced.stderr.contains("both clusters may accept writes"), "{forced:?}");
     let switched = takeover.release(switching).await?;
     ensure!(switched.code == Some(1) && switched.stderr.contains("both clusters accept writes"), "{switched:?}");

@@ -177,7 +177,7 @@ impl Context {
             copied = copy => copied?,
             never = pins.keep() => match never {},
         };
-        let standby = self.standby_warning(consistency, counts.entries == 0).await;
+        let standby = self.standby_warning(consistency).await;
         warnings.extend(standby.inspect(alert));
         drop(pins);
         join(spawn_blocking(|| writer.finish())).await.map_err(write_failure)?;
@@ -198,10 +198,10 @@ impl Context {
     }
 
     /// Warns if the keyspace is a standby, and the export may not be a state that the primary had.
-    async fn standby_warning(&self, consistency: Consistency, is_empty: bool) -> Option<String> {
+    async fn standby_warning(&self, consistency: Consistency) -> Option<String> {
         let name = &self.global.keyspace;
         let state = match StandbyState::read(&self.here(), consistency).await {
-            Ok(None) if is_empty => self.is_standby().await.then_some(StandbyState::Waiting),
+            Ok(None) => self.is_standby().await.then_some(StandbyState::Waiting),
             Ok(state) => state,
             Err(_) => self.is_standby().await.then_some(StandbyState::Unknown),
         };
@@ -213,7 +213,7 @@ impl Context {
         }
     }
 
-    /// Needs the permission to observe, which an export does not, so it is asked only if the bookmark does not tell.
+    /// Needs the permission to observe, which an export does not, so it is asked only if no bookmark was read.
     async fn is_standby(&self) -> bool {
         let listed = serving(&self.client).await.unwrap_or_default();
         listed.iter().any(|one| one.name == self.global.keyspace && one.link.as_ref().is_some_and(is_standby))

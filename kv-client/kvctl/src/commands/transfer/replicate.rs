@@ -380,7 +380,8 @@ impl Context {
         }
         let frozen = || {
             let why = "interrupted: the primary may be refusing writes now";
-            let advice = "rerun the command to finish, or run kvctl replicate promote against the primary to roll back";
+            let advice =
+                "rerun the command to finish, or run kvctl replicate promote --only against the primary to roll back";
             self.if_stopped(Failure::interrupted(why).advise(advice));
         };
         let reached = switch(&pair, &sources, args.force, frozen).await.map_err(failed)?;
