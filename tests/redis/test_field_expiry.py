@@ -8,7 +8,7 @@ from pathlib import Path
 
 from nodes import BINARIES, NET, Node, plain_node, until
 from ports import grpc_port, redis_port
-from support.redis_cluster import connect, control, create_database, killed, redis_cluster
+from support.redis_cluster import connect, control, create_database, killed, redis_cluster, until_written
 from support.wire import Connection, Word
 from tiers import long_tier
 
@@ -156,7 +156,5 @@ class FieldExpiry(unittest.TestCase):
             replication.kill()
             until(lambda: self.assertEqual(call(server, "HKEYS copied"), "stays"))
             control([standby], "replicate", "promote", "--yes")
-            # A library could repeat a write that follows READONLY on its connection.
-            until(lambda: self.assertRaises(ConnectionError, server.call, "DEL", "absent"))
-            server.reconnect()
+            until_written(server, lambda: self.assertEqual(call(server, "DEL absent"), "0"))
             self.assert_one_event_each(listener, server, ["copied"])

@@ -158,7 +158,9 @@ class Atomicity(unittest.TestCase):
             with connect(self.nodes[0]) as server:
                 while not stop.wait(0.3) and len(acknowledged) < 60:
                     reply = increment_all(server)
-                    if not reply.text.startswith((b"LOADING", b"NOTAPPLIED LOADING")):
+                    if reply.text.startswith(b"LOADING"):
+                        server.reconnect()
+                    elif not reply.text.startswith(b"NOTAPPLIED LOADING"):
                         (count,) = {int(item.text) for item in reply.items[:-1]}
                         acknowledged.append(count)
 

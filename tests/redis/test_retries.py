@@ -1,7 +1,7 @@
 """No error and no lost connection makes a library repeat a write, or gives a job to a client that has left.
 
 A program gets a host, a port, and `cluster` or `standalone`. It reads a JSON list of pipelines, sends them in order,
-and prints `done` or an error for each command. It has its library's default retries, and a long timeout.
+and prints `done` or an error for each command. It has its library's default retries and timeouts.
 """
 
 import json
@@ -110,18 +110,19 @@ class Pipelines(unittest.TestCase):
             self.assertTrue(any("operations/s" in result for result in results))
             self.assertEqual(single_results, {"done"})
 
-    def test_overload_only_slows_a_pipeline(self) -> None:
+    def test_overload_that_outlasts_the_timeouts_of_libraries_repeats_no_write(self) -> None:
         with redis_cluster("--memory-budget=128MiB", size=1) as nodes, connect(nodes[0]) as server:
             create_database(server)
             others = [self.enterContext(connect(nodes[0])) for _ in range(40)]
-            server.send(["EVAL", "while os.clock() < 2 do end", 1, FIRST])
+            server.send(*[["EVAL", "while os.clock() < 2 do end", "1", FIRST]] * 4)
             load = [self.pool.submit(other.call, "SET", FIRST, bytes(800_000)) for other in others]
-            senders = self.send(nodes[0], "large", [[FIRST] * 50], width=20_000)
-            server.read()
+            senders = self.send(nodes[0], "large", [[SECOND] + [FIRST] * 50], width=20_000)
+            self.assertEqual([server.read().kind for _ in range(4)], ["$null"] * 4)
             self.assertEqual({reply.result() for reply in load}, {OK})
             for sender in senders:
-                self.assertEqual(set(sender.results()), {"done"}, sender.name)
                 self.check(server, sender)
+            # ioredis has no timeout, so overload only slows it.
+            self.assertEqual(set(senders[-1].results()), {"done"})
 
     def test_a_shard_without_a_leader_repeats_no_write_and_a_deletion_is_partial(self) -> None:
         with redis_cluster() as nodes:
@@ -142,7 +143,6 @@ class Pipelines(unittest.TestCase):
                 # redis-py would repeat a pipeline for any failed command, and go-redis for its first.
                 failing = self.send(home, "middle", [[FIRST, SECOND, FIRST]])
                 failing += self.send(home, "first", [[FIRST], [SECOND, FIRST]])
-                # On a connection that has not written, the libraries may retry.
                 fresh = self.send(home, "fresh", [[SECOND, FIRST]])
                 deleted = server.call("DEL", *keys)
                 results = [sender.results() for sender in failing]
@@ -154,6 +154,25 @@ class Pipelines(unittest.TestCase):
             for first, second, _ in results:
                 self.assertRegex(f"{first}, {second}", "^done, (NOTAPPLIED|UNKNOWN) ")
             self.assertRegex(deleted.text.decode(), r"^PARTIAL at least \d+ keys were deleted")
+
+
+class HeldCommands(unittest.TestCase):
+    def test_a_command_whose_client_has_given_up_is_not_applied_beside_its_second_copy(self) -> None:
+        with redis_cluster() as nodes:
+            control(nodes, "keyspace", "create", "redis0", "--shards=2", "--replicas=1")
+            by_id = {node_id(nodes, node): node for node in nodes}
+            home, victim = (by_id[shard["replicas"][0]["node"]] for shard in shards(nodes, "redis0"))
+            server = self.enterContext(connect(home))
+            create_database(server)
+            victim.kill()
+            with connect(home) as first:
+                first.call("CLIENT", "SETNAME", "first")
+                first.send(["INCR", SECOND])
+            until(lambda: self.assertNotIn(b"name=first", server.call("CLIENT", "LIST").text))
+            victim.start()
+            # This write is queued behind the first copy.
+            until(lambda: self.assertEqual(server.call("SET", f"{SECOND}other", 1), OK))
+            self.assertEqual(server.call("INCR", SECOND), number(1))
 
 
 class Backlog(unittest.TestCase):

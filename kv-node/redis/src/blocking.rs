@@ -2,7 +2,8 @@
 //! clients are local to their node and never part of the replicated state.
 //!
 //! Invariants:
-//! - An attempt is never cancelled once it has started, because it may have consumed an element.
+//! - An attempt may have consumed an element, so it is not cancelled here. The connection gives up only on a first
+//!   attempt that has waited for seconds.
 //! - No retry starts after the client has disconnected. A connection that cannot notice a disconnect, because it has no
 //!   memory for more input, unblocks its client (`connection`).
 //!

@@ -212,6 +212,11 @@ impl Command {
         }
     }
 
+    /// Returns whether the command may read or write keys, or publish.
+    pub(crate) fn uses_data(&self) -> bool {
+        matches!(self.run, Handler::Job | Handler::Exec | Handler::Watch) || self.may_write()
+    }
+
     pub(crate) fn permit(&self, session: &Session) -> Result<()> {
         let may = match self.access {
             Access::Anyone => true,

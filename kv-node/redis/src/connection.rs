@@ -15,6 +15,7 @@ mod caching;
 mod count;
 mod ordering;
 mod outcome;
+mod timeout;
 mod read_group;
 mod admission;
 mod repeat;
@@ -42,6 +43,7 @@ use self::count::Latency;
 use self::ordering::Gate;
 use self::read_group::ReadGroup;
 use self::repeat::LARGE_REPLY_BYTES;
+use self::timeout::{Burst, CheckTimer};
 pub use self::wire::Stream;
 use self::wire::{Backlog, Wire};
 use crate::awaited::Push;
@@ -105,6 +107,8 @@ struct Connection {
     latency: Option<Latency>,
     transaction: Transaction,
     retries: RetryGuard,
+    burst: Burst,
+    check_timer: CheckTimer,
     /// The number of WATCH commands in flight.
     watches: usize,
     /// The reads in flight run again one by one, for lack of memory.
@@ -133,13 +137,6 @@ struct InFlightRequest {
     push: Option<Box<Push>>,
     /// The lookups of the job's latest evaluation, so that a repeated read counts once.
     lookups: Lookups,
-}
-
-impl InFlightRequest {
-    fn is_abandoned(&self) -> bool {
-        // A blocking command notices the disconnect itself.
-        self.began.elapsed() > ABANDON_TIMEOUT && self.command.is_some_and(|command| !command.spec.effect.blocks())
-    }
 }
 
 enum RequestState {
@@ -193,7 +190,7 @@ async fn run(parked: ParkedConnection, session: &Session, is_busy: bool) -> Opti
             poll_timer = Some(interval(ABANDON_TIMEOUT / 10));
         }
         while poll_timer.as_mut().is_some_and(|poll_timer| poll_timer.poll_tick(context).is_ready()) {
-            connection.is_dropping_replies |= connection.in_flight.front().is_some_and(InFlightRequest::is_abandoned);
+            connection.is_dropping_replies |= connection.is_abandoned();
         }
         if connection.poll(context).is_ready() {
             return Poll::Ready(false);
@@ -227,6 +224,8 @@ impl Connection {
             latency: None,
             transaction: Transaction::default(),
             retries,
+            burst: Burst::default(),
+            check_timer: None,
             watches: 0,
             is_repeating: false,
             is_closing: false,
@@ -239,16 +238,25 @@ impl Connection {
         self.in_flight.is_empty() && self.next.is_none() && self.transaction.is_empty() && self.wire.is_idle()
     }
 
+    /// Returns whether a client that has disconnected has given up on its first request.
+    fn is_abandoned(&self) -> bool {
+        let is_old = |first: &InFlightRequest| first.command.is_some() && first.began.elapsed() > ABANDON_TIMEOUT;
+        // A blocked client notices the disconnect itself.
+        self.in_flight.front().is_some_and(is_old) && !self.is_blocked()
+    }
+
     async fn close(&mut self) {
         self.session.client.gone.cancel();
         self.session.shared.leave(&self.session.client);
         self.wire.close().await;
         if self.is_dropping_replies {
-            // Dropping the receivers withdraws the jobs that have not started.
+            // Dropping the receivers withdraws the jobs that have not started. The last goes first, so that no job runs
+            // without the jobs before it.
+            while self.in_flight.pop_back().is_some() {}
             return;
         }
-        while let Some(first) = self.in_flight.front() {
-            if first.is_abandoned() {
+        while !self.in_flight.is_empty() {
+            if self.is_abandoned() {
                 self.in_flight.truncate(1);
             }
             let _ = poll_fn(|context| self.poll_first(context)).await;
@@ -268,7 +276,7 @@ impl Connection {
             while self.answer(context) | self.begin_all() | self.gate.poll(context) {
                 has_moved = true;
             }
-            has_moved |= self.watch_blocked_client(backlog);
+            has_moved |= self.watch_blocked_client(backlog) | self.poll_timeout(context);
             let unsent_bytes = if self.wire.is_full() { self.unsent(context) } else { 0 };
             if unsent_bytes > LARGE_REPLY_BYTES
                 && (self.is_repeating || !self.repeat_reads())
@@ -423,6 +431,7 @@ impl Connection {
 
     fn finish(&mut self, in_flight: &InFlightRequest, result: Result<Reply>) {
         self.pipeline.end(in_flight.dependency, in_flight.bytes);
+        self.burst.is_stalled = false;
         if in_flight.dependency == Dependency::Alone {
             self.settings = self.session.client.settings();
         }

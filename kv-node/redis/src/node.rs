@@ -149,6 +149,11 @@ pub trait Node: Send + Sync {
     /// Returns the last known leader of a slot of database 0, unless it seems to have failed.
     fn leader(&self, slot: Slot) -> Option<u64>;
 
+    /// Returns whether a shard of a database seems to have no live leader.
+    fn lacks_leader(&self, _database: u32) -> bool {
+        false
+    }
+
     /// Returns the numbers of the databases that exist.
     fn databases(&self) -> Vec<u32>;
 

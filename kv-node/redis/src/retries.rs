@@ -7,18 +7,26 @@
 //! Invariants:
 //! - A refusal has one of these codes only if no earlier write of its connection can be repeated because of it.
 //! - The code *fences* the connection, which then starts no write. Closing it repeats nothing, and lets the library
-//!   retry on a new one.
+//!   retry on a new one. The fence ends once a library with default settings would have timed out.
 //!
 //! A *burst* is the requests that arrive before the connection is next out of work. It only approximates a pipeline, so
 //! these invariants do not depend on it.
 //!
-//! Not here: the codes of node errors (`failure`); waiting for a rate limit (`session`).
+//! Not here: the codes of node errors (`failure`); waiting for a rate limit (`session`); the timeouts of libraries
+//! (`connection`).
 
 use std::borrow::Cow;
+use std::time::Duration;
 
 use kv_resp::error_code;
+use tokio::time::Instant;
 
 use crate::failure::{Failure, Result, error};
+
+/// The longest default timeout of a library that repeats pipelines.
+pub(crate) const LIBRARY_TIMEOUT: Duration = Duration::from_secs(5);
+/// go-redis has one timeout for sending a pipeline, and another for its replies.
+const FENCE_DURATION: Duration = LIBRARY_TIMEOUT.saturating_mul(2);
 
 const AFTER_UNKNOWN: Failure =
     error("NOTAPPLIED an earlier command of this pipeline was not completed, and this write must not overtake it");
@@ -88,6 +96,7 @@ struct Fence {
     /// The database, if the fence applies only to a standby.
     standby: Option<u32>,
     is_of_current_burst: bool,
+    since: Instant,
 }
 
 impl RetryGuard {
@@ -117,6 +126,11 @@ impl RetryGuard {
         !self.has_run_transaction
     }
 
+    /// Ends a fence that is older than any pipeline, so that a pooled connection can write again. `now` reads the clock.
+    pub(crate) fn expire_fence(&mut self, now: impl FnOnce() -> Instant) {
+        self.fence.take_if(|fence| !fence.is_of_current_burst && now() > fence.since + FENCE_DURATION);
+    }
+
     /// Checks that a write may start.
     pub(crate) fn check_write(&self, database: u32, is_standby: impl FnOnce() -> bool) -> Result<()> {
         if self.has_unknown_outcome {
@@ -135,6 +149,7 @@ impl RetryGuard {
         database: u32,
         is_writing: bool,
         is_standby: bool,
+        now: Instant,
     ) -> Cow<'static, str> {
         let standby = match decide(&refusal, Circumstances { has_written: self.has_written, is_writing, is_standby }) {
             Decision::Send => return refusal,
@@ -142,7 +157,7 @@ impl RetryGuard {
             Decision::Fence => None,
             Decision::FenceStandby => Some(database),
         };
-        self.fence = Some(Box::new(Fence { refusal: refusal.clone(), standby, is_of_current_burst: true }));
+        self.fence = Some(Box::new(Fence { refusal: refusal.clone(), standby, is_of_current_burst: true, since: now }));
         refusal
     }
 }

@@ -5,13 +5,11 @@ import sys
 
 from redis import Redis, RedisCluster, RedisError
 
-TIMEOUT_SECONDS = 300
-
 
 def main() -> None:
     host, port, mode = sys.argv[1:]
     connect = RedisCluster if mode == "cluster" else Redis
-    client = connect(host=host, port=int(port), socket_timeout=TIMEOUT_SECONDS, socket_connect_timeout=TIMEOUT_SECONDS)
+    client = connect(host=host, port=int(port))
     for commands in json.load(sys.stdin):
         pipeline = client.pipeline(transaction=False)
         for name, key, value in commands:

@@ -11,6 +11,7 @@ use kv_values::round::Lookups;
 use kv_values::spec::Effect;
 
 use super::admission::{admit, submit_to};
+use super::timeout::Burst;
 use super::{Connection, InFlightRequest, RequestState};
 use crate::blocking;
 use crate::client::ReplyMode;
@@ -32,6 +33,7 @@ impl Connection {
                 self.pipeline.rest();
                 if self.in_flight.is_empty() && self.wire.is_drained() {
                     self.retries.end_burst();
+                    self.burst = Burst::default();
                     self.session.client.is_new_burst.store(true, Ordering::Relaxed);
                 }
                 break;
@@ -104,7 +106,7 @@ impl Connection {
             if is_queued {
                 return Ok((self.queue(command, words)?, false));
             }
-            let may_write = self.check_write(command)?;
+            let may_write = self.check_start(command)?;
             Ok((self.start(command, words, dependency)?, may_write))
         });
         let (work, may_write) = started.unwrap_or_else(|failure| {

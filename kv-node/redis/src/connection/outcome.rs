@@ -6,20 +6,31 @@ use std::borrow::Cow;
 
 use kv_resp::Reply;
 use kv_values::errors::is_refusal;
+use tokio::time::Instant;
 
+use super::timeout::TIMED_OUT;
 use super::{Connection, InFlightRequest};
 use crate::commands::{Command, Handler};
 use crate::failure::{Failure, Result};
 
 impl Connection {
-    /// Returns whether a command that is about to start may write, and fails if it must not.
-    pub(super) fn check_write(&mut self, command: &'static Command) -> Result<bool> {
-        let is_transaction = self.transaction.run_by(command).any(|(queued, _)| queued.may_write());
-        if !is_transaction && !command.may_write() {
+    /// Returns whether a command that is about to start may write, and fails if it must not start.
+    pub(super) fn check_start(&mut self, command: &'static Command) -> Result<bool> {
+        if !command.uses_data() {
             return Ok(false);
         }
+        let is_transaction = self.transaction.run_by(command).any(|(queued, _)| queued.may_write());
+        let may_write = is_transaction || command.may_write();
         let database = self.settings.database;
-        if let Err(failure) = self.retries.check_write(database, || self.session.shared.node.is_standby(database)) {
+        let allowed = if self.burst.has_timed_out {
+            Err(TIMED_OUT)
+        } else if may_write {
+            self.retries.expire_fence(Instant::now);
+            self.retries.check_write(database, || self.session.shared.node.is_standby(database))
+        } else {
+            Ok(())
+        };
+        if let Err(failure) = allowed {
             if matches!(command.run, Handler::Exec) {
                 drop(self.transaction.close(database));
             }
@@ -28,7 +39,9 @@ impl Connection {
         if is_transaction {
             self.retries.note_transaction();
         }
-        Ok(true)
+        self.burst.commands += 1;
+        self.burst.may_write |= may_write;
+        Ok(may_write)
     }
 
     /// Returns the reply to a request that has left the pipeline, if it has one.
@@ -66,6 +79,7 @@ impl Connection {
         }
         let database = self.settings.database;
         let is_writing = self.in_flight.iter().any(|later| later.may_write);
-        Reply::Error(self.retries.refuse(text, database, is_writing, self.session.shared.node.is_standby(database)))
+        let is_standby = self.session.shared.node.is_standby(database);
+        Reply::Error(self.retries.refuse(text, database, is_writing, is_standby, Instant::now()))
     }
 }

@@ -219,6 +219,11 @@ impl Wire {
         self.awaits_input && self.input.is_empty()
     }
 
+    /// Returns whether a part of a further request has arrived.
+    pub(super) fn has_input(&self) -> bool {
+        !self.input.is_empty()
+    }
+
     pub(super) fn may_hold_transaction(&self) -> bool {
         self.input.may_hold_transaction()
     }

@@ -43,11 +43,12 @@ async fn a_pipeline_over_many_shards_stays_in_one_lane_until_it_ends() {
 #[tokio::test]
 async fn a_command_that_waits_long_is_withdrawn_once_its_client_has_hung_up() {
     let cluster = Cluster::new();
-    let mut client = cluster.client(1);
     cluster.world.state.lock().paused = Some([].into());
-    client.send("INCR b").await;
-    cluster.until(paused(1)).await;
-    drop(client);
+    for (earlier, command) in ["INCR b", "BLPOP q 0"].into_iter().enumerate() {
+        let mut client = cluster.client(1);
+        client.send(command).await;
+        cluster.until(paused(earlier + 1)).await;
+    }
     cluster.until(|state| state.paused.iter().flatten().all(|(.., answer)| answer.is_closed())).await;
 }
 

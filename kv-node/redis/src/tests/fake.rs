@@ -56,6 +56,7 @@ pub(crate) struct World {
     pub(crate) short_refusals: AtomicU64,
     /// The nodes report database 0 as a standby.
     pub(crate) is_standby: AtomicBool,
+    pub(crate) lacks_leader: AtomicBool,
     /// Neither node has heard of the other for a moment.
     pub(crate) is_silent: AtomicBool,
     /// The ID of a node that has just become unreachable, or 0.
@@ -235,6 +236,10 @@ impl Node for Fake {
 
     fn databases(&self) -> Vec<u32> {
         self.1.state.lock().memories.keys().copied().collect()
+    }
+
+    fn lacks_leader(&self, _: u32) -> bool {
+        self.1.lacks_leader.load(SeqCst)
     }
 
     fn is_standby(&self, database: u32) -> bool {

@@ -7,6 +7,9 @@ use tokio::time::Instant;
 
 use super::*;
 
+/// Ends a burst, but not a fence.
+const PAUSE: Duration = Duration::from_secs(4);
+
 fn timed_out(outcome: Outcome) -> ServiceError {
     ServiceError::DeadlineExceeded { stage: "queue".into(), outcome }
 }
@@ -61,9 +64,18 @@ async fn no_write_follows_a_code_that_libraries_retry() {
     client.check("INCR b; INCR a; GET a; MULTI; INCR a; EXEC; PING", replies).await;
     sleep(DEADLINE).await;
     client.check("GET limited; GET a", "LOADING ..; nil").await;
-    sleep(DEADLINE).await;
+    sleep(PAUSE).await;
     client.check("INCR a", "closed").await;
     cluster.client(1).check("INCR a; INCR b", "1; 1").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pooled_connection_can_write_long_after_a_code_that_libraries_retry() {
+    let cluster = Cluster::new();
+    let mut client = cluster.client(1);
+    client.check("GET limited", "LOADING ..").await;
+    sleep(DEADLINE).await;
+    client.check("INCR a", "1").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -75,11 +87,11 @@ async fn a_standby_says_readonly_until_its_promotion_closes_the_connection() {
     cluster.fail_next(closed_keyspace());
     for _ in 0..3 {
         client.check("INCR a; GET a", "READONLY ..; 1").await;
-        sleep(DEADLINE).await;
+        sleep(PAUSE).await;
     }
     client.check("SELECT 1; INCR a; SELECT 0", "OK; 1; OK").await;
     cluster.world.is_standby.store(false, SeqCst);
-    sleep(DEADLINE).await;
+    sleep(PAUSE).await;
     client.check("INCR a", "closed").await;
 }
 
@@ -102,6 +114,65 @@ async fn an_unknown_outcome_is_an_error_and_stops_the_writes_that_have_arrived()
     client.check("GET limited; INCR a", "NOTAPPLIED LOADING ..; 1").await;
     cluster.fail_next(timed_out(Outcome::Unknown));
     client.check("CLIENT REPLY OFF; INCR a", "closed").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pipeline_with_a_write_fails_before_its_library_times_out() {
+    for (commands, replies) in [
+        (
+            "INCR b; GET b; INCR b; INCR a; GET a; PING",
+            "UNKNOWN ..; NOTAPPLIED ..; UNKNOWN ..; NOTAPPLIED ..; NOTAPPLIED ..; PONG",
+        ),
+        ("INCR b; WATCH b; MULTI; INCR a; EXEC", "UNKNOWN ..; NOTAPPLIED ..; OK; QUEUED; NOTAPPLIED .."),
+        ("PUBLISH c m; GET b; GET b; INCR a", "0; NOTAPPLIED ..; NOTAPPLIED ..; NOTAPPLIED .."),
+        ("BLPOP q 0; INCR a", "UNKNOWN ..; NOTAPPLIED .."),
+    ] {
+        let cluster = Cluster::new();
+        let (mut client, began) = (cluster.client(1), Instant::now());
+        cluster.world.lacks_leader.store(true, SeqCst);
+        cluster.world.state.lock().paused = Some([].into());
+        client.check(commands, replies).await;
+        assert!((2000..2700).contains(&began.elapsed().as_millis()), "{commands}: {:?}", began.elapsed());
+        let withdrawn = cluster.world.state.lock().paused.take().unwrap();
+        assert!(withdrawn.front().is_some_and(|(.., answer)| answer.is_closed()), "{commands}");
+        client.check("INCR a; GET a", "1; 1").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_waits_of_a_pipeline_add_up() {
+    let cluster = Cluster::new();
+    let mut client = cluster.client(1);
+    client.check("CLIENT SETINFO LIB-NAME go-redis(,go1)", "OK").await;
+    cluster.world.state.lock().paused = Some([].into());
+    client.send("INCR b; INCR a; INCR b").await;
+    for _ in 0..2 {
+        sleep(Duration::from_millis(1550)).await;
+        let mut state = cluster.world.state.lock();
+        state.resume();
+        state.paused = Some([].into());
+    }
+    client.expect("1; UNKNOWN ..; NOTAPPLIED ..").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lone_commands_reads_and_pipelines_that_are_only_slow_keep_waiting() {
+    for (commands, replies, lacks_leader) in [
+        ("INCR b", "1", true),
+        ("MULTI; INCR b; INCR b; EXEC", "OK; QUEUED; QUEUED; [1 2]", true),
+        ("GET b; GET a", "nil; nil", true),
+        ("INCR b; INCR a", "1; 1", false),
+    ] {
+        let cluster = Cluster::new();
+        let mut client = cluster.client(1);
+        cluster.world.lacks_leader.store(lacks_leader, SeqCst);
+        cluster.world.state.lock().paused = Some([].into());
+        client.send(commands).await;
+        sleep(DEADLINE).await;
+        cluster.world.state.lock().resume();
+        client.expect(replies).await;
+        client.check("INCR c; BLPOP q 30; INCR c", "1; nil; 2").await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -204,6 +204,18 @@ impl Node for NodeAdapter {
         locator.is_up(leader).then_some(leader.0)
     }
 
+    fn lacks_leader(&self, database: u32) -> bool {
+        let shared = self.redis.shared();
+        let (view, locator) = (shared.view.load(), &shared.locator);
+        // A database that is still being created has no leader yet.
+        let Ok(space) = self.redis.databases.space(keyspace(database)) else { return true };
+        view.shards_of(space.id).iter().any(|shard| match locator.known_leader(shard.id()) {
+            Some(leader) => !locator.is_up(leader),
+            // A node learns the leader of a shard that it does not host only when it uses that shard.
+            None => shard.nodes().any(|node| node == shared.node() || !locator.is_up(node)),
+        })
+    }
+
     fn databases(&self) -> Vec<u32> {
         (0..DATABASES).filter(|database| self.redis.databases.space(keyspace(*database)).is_ok()).collect()
     }

@@ -7,12 +7,9 @@ import (
 	"fmt"
 	"log"
 	"os"
-	"time"
 
 	"github.com/redis/go-redis/v9"
 )
-
-const timeout = 5 * time.Minute
 
 func main() {
 	var pipelines [][][]any
@@ -22,8 +19,6 @@ func main() {
 	client := redis.NewUniversalClient(&redis.UniversalOptions{
 		Addrs:         []string{os.Args[1] + ":" + os.Args[2]},
 		IsClusterMode: os.Args[3] == "cluster",
-		ReadTimeout:   timeout,
-		WriteTimeout:  timeout,
 	})
 	for _, commands := range pipelines {
 		pipeline := client.Pipeline()

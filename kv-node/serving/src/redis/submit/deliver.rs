@@ -40,6 +40,13 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// How often a forwarded batch checks that its leader is still at work, which extends its deadline.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The jobs of a batch that their connections no longer wait for.
+pub(super) enum Withdrawn {
+    None,
+    Some,
+    All,
+}
+
 /// Returns the slot that determines where a job batch is evaluated and where its responses are stored.
 pub(in crate::redis) fn slot_of(job_batch: &JobBatch) -> Slot {
     Slot::of(job_batch.jobs.iter().find_map(first_key).map_or(&[][..], |key| key))
@@ -50,8 +57,20 @@ impl Submitter {
     pub(in crate::redis) async fn deliver(
         &self,
         queue_id: ShardQueueId,
+        job_batch: Arc<JobBatch>,
+        until: Instant,
+    ) -> JobResponses {
+        self.deliver_unless_withdrawn(queue_id, job_batch, until, || Withdrawn::None).await
+    }
+
+    /// Like [`Self::deliver`], but returns no responses instead of starting an attempt with withdrawn jobs. After an
+    /// unknown outcome a batch can only be repeated whole, so it then continues while any of its jobs is awaited.
+    pub(super) async fn deliver_unless_withdrawn(
+        &self,
+        queue_id: ShardQueueId,
         mut job_batch: Arc<JobBatch>,
         until: Instant,
+        withdrawn: impl Fn() -> Withdrawn,
     ) -> JobResponses {
         let mut job_deadline = JobDeadline::limited(until);
         let locator = &self.shared().locator;
@@ -67,6 +86,9 @@ impl Submitter {
                 Some(shard) => Some((locator.route(&mut search, &header, &shard, 0).await, shard)),
                 None => None,
             };
+            if matches!((withdrawn(), is_unknown), (Withdrawn::All, _) | (Withdrawn::Some, false)) {
+                return Ok(Vec::new());
+            }
             let mut failed_node = None;
             let answered = match plan {
                 // If the shard no longer exists, as after a merge, any node can evaluate the batch.

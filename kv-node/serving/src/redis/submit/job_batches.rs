@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::Submitter;
+use super::deliver::Withdrawn;
 use super::progress::Progress;
 use crate::redis::ROUND_TIMEOUT_MIN;
 
@@ -132,13 +133,22 @@ impl Submitter {
             return Vec::new();
         };
         let job_batch = Arc::new(JobBatch { jobs, ..JobBatch::default() });
-        let delivered = contain_future(Scope::Redis, self.deliver(queue_id, Arc::clone(&job_batch), until)).await;
+        let withdrawn = || match callers.iter().filter(|(caller, _)| caller.answer.is_closed()).count() {
+            0 => Withdrawn::None,
+            count if count < callers.len() => Withdrawn::Some,
+            _ => Withdrawn::All,
+        };
+        let delivery = self.deliver_unless_withdrawn(queue_id, Arc::clone(&job_batch), until, withdrawn);
+        let delivered = contain_future(Scope::Redis, delivery).await;
         let delivered = delivered.unwrap_or_else(|panicked| Err(panics::error(panicked)));
         let repeats = matches!(delivered, Err(ServiceError::Overloaded { .. }))
             && progress.note_refusal(Instant::now(), self.shared().host.context().level());
         let mut answers = match delivered {
             Ok(answers) => {
-                progress.note_responses(&answers, Instant::now());
+                // A withdrawn batch has no responses, and is no sign of a leader.
+                if !answers.is_empty() {
+                    progress.note_responses(&answers, Instant::now());
+                }
                 answers.into_iter()
             }
             // Nothing was applied, and Redis clients do not retry. Their connections read no further than their limits.
