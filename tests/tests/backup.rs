@@ -5,6 +5,7 @@ mod encrypted;
 mod internal_rows;
 mod library;
 mod point_in_time;
+mod pruning;
 mod restore;
 mod resumed_backups;
 mod resumed_restores;

@@ -1,24 +1,15 @@
 //! Continuously archives the changes of one keyspace, for point-in-time recovery between backups.
 //!
-//! ```text
-//! TARGET/archive/CLUSTER/KEYSPACE ID/00117824909432193024-7d01ac35-0001
-//! ```
+//! It follows a change feed, and ends a segment at each resolved barrier. Several archivers may run at once, because
+//! each writes segments of its own.
 //!
-//! The archive is a series of *segments*, each of one or more files. A file's name consists of the timestamp after
-//! which its segment begins, the writer's ID, and the file's number in the segment. The footer of a segment's last file
-//! has the timestamp up to which the archive is complete.
-//!
-//! Invariants:
-//! - no transaction that committed up to the end of a segment first appears in a later segment;
-//! - several archivers may run at once, because no writer's segments depend on a concurrent writer's.
-//!
-//! Not here: restoring archived changes (`forward`).
+//! Not here: the files of a segment (`segment`, `segment_writer`); restoring archived changes (`timeline`, `forward`).
 
 use std::cell::RefCell;
 use std::time::Duration;
 
 use kv_client::latest::changefeed::{ChangeFeed, Resolved, barrier_timestamp};
-use kv_client::{Admin, Keyspace, Timestamp, WatchPosition};
+use kv_client::{Admin, Keyspace, Timestamp};
 use kv_proto::timestamp::now_ms;
 use tokio::time::Instant;
 
@@ -26,46 +17,18 @@ use crate::copy::stored_entry;
 use crate::encryption::{WriteKeys, find_encrypting_tenant};
 use crate::error::{BackupError, ErrorContext as _, Result, keyspace_not_found};
 use crate::newest::NewestBackups;
-use crate::part::{Entry, PartWriter};
+use crate::part::Entry;
 use crate::plan::position;
-use crate::record::{ARCHIVE, ArchiveId, Record};
+use crate::record::{ArchiveId, Record};
 use crate::rounds::Rounds;
+use crate::segment::directory;
+use crate::segment_ends::{self, Window};
+use crate::segment_writer::{ResumePoint, SegmentWriter};
 use crate::target::Target;
+use crate::timeline::{Start, Timeline};
 
 /// How often the archiver checks whether its segment can end.
 const FEED_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How many earlier segment starts a restore looks at. A segment may hold changes from after its end, and segments may
-/// have been written concurrently or abandoned.
-const LOOKBACK_SEGMENTS: usize = 4;
-
-/// Returns the directory of a keyspace's archive.
-pub(crate) fn directory(ArchiveId { cluster_id, keyspace_id }: ArchiveId<'_>) -> String {
-    format!("{ARCHIVE}/{cluster_id}/{keyspace_id}")
-}
-
-/// Returns the part of a file name that all files of a segment share.
-pub(crate) fn segment_prefix(name: &str) -> &str {
-    name.rsplit_once('-').map_or(name, |(segment_prefix, _)| segment_prefix)
-}
-
-/// The number of a file within its segment.
-pub(crate) fn number(name: &str) -> Option<usize> {
-    name.rsplit_once('-')?.1.parse().ok()
-}
-
-/// Returns the timestamp after which a file's segment begins.
-pub(crate) fn begins_after(name: &str) -> Option<Timestamp> {
-    let (_, name) = name.rsplit_once('/')?;
-    name.split_once('-')?.0.parse().ok().map(Timestamp)
-}
-
-/// Returns the start of the oldest segment that may hold changes after `since`. The names must be sorted.
-pub(crate) fn needed_from<'f>(names: impl DoubleEndedIterator<Item = &'f str>, since: Timestamp) -> Timestamp {
-    let mut begins: Vec<_> = names.rev().filter_map(begins_after).filter(|begin| *begin <= since).collect();
-    begins.dedup();
-    begins.get(LOOKBACK_SEGMENTS).or(begins.last()).copied().unwrap_or_default()
-}
 
 /// Copies the changes of one keyspace.
 #[derive(Debug)]
@@ -77,8 +40,6 @@ pub(crate) struct Archive {
     /// The record to write if the archive has none for the keyspace yet.
     record: Record,
     directory: String,
-    /// A random ID that keeps the files of concurrent archivers apart.
-    writer: u32,
 }
 
 /// A progress report from the archive of one keyspace.
@@ -90,19 +51,30 @@ pub(crate) enum SegmentEvent {
     Gap(Timestamp),
 }
 
-/// The point from which archiving resumes.
-struct ResumePoint {
-    reached: Timestamp,
-    position: WatchPosition,
+/// The state in which an archiver finds an archive.
+pub(crate) struct Found {
+    /// The end of the segment that reaches furthest.
+    pub(crate) last: Option<ResumePoint>,
+    /// Whether a backup leads up to that end.
+    pub(crate) is_restorable: bool,
 }
 
-/// A file of this archiver.
-#[derive(Clone, Copy, Debug)]
-struct FileId {
-    /// The timestamp after which the file's segment begins.
-    after: Timestamp,
-    /// The file's number in its segment, from 1. The only file of a segment without changes has the number 0.
-    number: usize,
+impl Found {
+    /// `newest` is the keyspace's last backup, and `continuous_since` is from its record.
+    pub(crate) async fn read(
+        (target, directory): (&Target, &str),
+        keys: &WriteKeys,
+        newest: Option<Start>,
+        continuous_since: Timestamp,
+    ) -> Result<Self> {
+        let mut listing = segment_ends::list(target, directory).await?;
+        let last_begin = listing.segments.last().map(|segment| segment.name.after).unwrap_or_default();
+        let window = Window::since(newest.map_or(last_begin, |newest| newest.at));
+        segment_ends::read(target, directory, &mut listing, window).await?;
+        let timeline = Timeline::of(directory.to_owned(), listing, Vec::from_iter(newest), continuous_since);
+        let is_restorable = newest.is_some_and(|newest| timeline.reach(newest.at).resumes.is_none());
+        Ok(Self { last: ResumePoint::last(target, directory, &timeline, keys).await?, is_restorable })
+    }
 }
 
 impl Archive {
@@ -116,7 +88,6 @@ impl Archive {
             keyspace_id: id.keyspace_id,
             record,
             directory: directory(id),
-            writer: rand::random(),
         }
     }
 
@@ -124,8 +95,8 @@ impl Archive {
         ArchiveId { cluster_id: &self.cluster_id, keyspace_id: self.keyspace_id }
     }
 
-    /// Writes segments and reports its progress. Returns `Ok` if it must be called again with new keys: the segment
-    /// in progress is then abandoned, so that no change after `encrypt_at_rest` was turned on is stored in plaintext.
+    /// Writes segments and reports its progress. Returns `Ok` if it must be called again, usually with new keys: the
+    /// segment in progress is then abandoned, so that no change after `encrypt_at_rest` was turned on is stored in plaintext.
     ///
     /// # Errors
     /// If the cluster or the target fails. Another call resumes at the same position, unless the cluster has compacted
@@ -140,17 +111,15 @@ impl Archive {
         let tenant = find_encrypting_tenant(&admin, self.keyspace.name(), self.keyspace_id).await?;
         let keys = WriteKeys::create(&admin, tenant.as_deref()).await?;
         let newest = backups.read(&self.target, self.id()).await?;
-        let continuous_since = self.continuous_since().await?;
-        let last = self.last(&keys).await?;
-        // The previous archiver may have stopped before the backup that it asked for was made.
-        if let Some(last) = &last
-            && newest.at.is_none_or(|at| at.0 < continuous_since)
-        {
+        let continuous_since = Timestamp(self.continuous_since().await?);
+        let Found { last, is_restorable } = Found::read(self.location(), &keys, newest.start, continuous_since).await?;
+        // The previous archiver may have stopped before the backup that it asked for was made, or files were deleted.
+        if let Some(last) = last.as_ref().filter(|_| !is_restorable) {
             report(SegmentEvent::Gap(last.reached));
         }
         let backed_up = match newest.position {
             Some((reached, text)) => {
-                position(Some(&text), &keys.key_names)?.map(|position| ResumePoint { reached, position })
+                position(Some(&text), &keys.key_names)?.map(|position| ResumePoint::before(reached, position))
             }
             None => None,
         };
@@ -176,72 +145,49 @@ impl Archive {
         report: &impl Fn(SegmentEvent),
     ) -> Result<()> {
         let admin = Admin::of(&self.keyspace).latest();
-        let key = keys.data_key.as_ref();
-        let mut feed = ChangeFeed::open(self.keyspace.clone(), from.position).await.doing(|| self.doing())?;
-        let mut after = from.reached;
-        // A segment must end after all changes of earlier segments, since a restore looks back by one segment only.
-        let mut floor = self.now().await?;
-        // The newest change so far, and how far the archive is complete. Changes beyond that are written but not yet
-        // restorable.
-        let mut newest = Timestamp(0);
-        let mut reached = after;
+        let mut feed = ChangeFeed::open(self.keyspace.clone(), from.position.clone()).await.doing(|| self.doing())?;
+        let mut writer = SegmentWriter::new(self.location(), keys, rand::random(), &from, self.now().await?);
+        let mut open_round = None;
         loop {
-            let mut writer = PartWriter::named(&self.name(FileId { after, number: 1 }), key);
-            let mut number = 1;
-            let mut open_round = None;
-            loop {
-                let polled = feed.poll(FEED_POLL_INTERVAL, |changes| {
-                    let now_ms = now_ms();
-                    for change in changes {
-                        let entry = change.entry.unwrap_or_default();
-                        newest = newest.max(Timestamp(entry.commit_timestamp));
-                        writer.push(&Entry { deleted: change.deleted, ..stored_entry(entry, now_ms) });
-                    }
-                });
-                polled.await.doing(|| self.doing())?;
-                if writer.is_full() {
-                    if !keys.are_current(&admin).await? {
-                        return Ok(());
-                    }
-                    let next = PartWriter::named(&self.name(FileId { after, number: number + 1 }), key);
-                    let full = std::mem::replace(&mut writer, next);
-                    self.close(keys, full, FileId { after, number }, Timestamp(0), &WatchPosition::default()).await?;
-                    number += 1;
+            let polled = feed.poll(FEED_POLL_INTERVAL, |changes| {
+                let now_ms = now_ms();
+                for change in changes {
+                    let entry = stored_entry(change.entry.unwrap_or_default(), now_ms);
+                    writer.push(&Entry { deleted: change.deleted, ..entry });
                 }
-                let is_idle = writer.is_empty() && number == 1;
-                if open_round.is_none() {
-                    open_round =
-                        rounds.borrow_mut().poll_open(self.keyspace_id, !is_idle || newest > reached, Instant::now());
-                }
-                let Some(round) = open_round else { continue };
-                if !feed.has_barrier() {
-                    feed.set_barrier().await.doing(|| self.doing())?;
-                }
-                // The segment stores every delivered change, so the next one resumes at the feed's current position.
-                let Some(Resolved { timestamp: own, .. }) = feed.resolved() else { continue };
-                let Some(common) = rounds.borrow_mut().poll_end(self.keyspace_id, round, own, Instant::now()) else {
-                    continue;
-                };
-                let at = if common > floor { common } else { own };
+            });
+            polled.await.doing(|| self.doing())?;
+            if writer.is_full() {
                 if !keys.are_current(&admin).await? {
                     return Ok(());
                 }
-                if is_idle {
-                    // An idle keyspace overwrites one empty file with a later timestamp each time.
-                    let file = FileId { after, number: 0 };
-                    let writer = PartWriter::named(&self.name(file), key);
-                    self.close(keys, writer, file, at, &feed.position()).await?;
-                } else {
-                    self.close(keys, writer, FileId { after, number }, at, &feed.position()).await?;
-                    after = at;
-                }
-                feed.clear_barrier();
-                reached = at;
-                floor = newest.max(at);
-                report(SegmentEvent::Reached(at));
-                break;
+                writer.spill().await?;
             }
+            if open_round.is_none() {
+                open_round =
+                    rounds.borrow_mut().poll_open(self.keyspace_id, writer.has_pending_changes(), Instant::now());
+            }
+            let Some(round) = open_round else { continue };
+            if !feed.has_barrier() {
+                feed.set_barrier().await.doing(|| self.doing())?;
+            }
+            let Some(Resolved { timestamp: own, .. }) = feed.resolved() else { continue };
+            let Some(common) = rounds.borrow_mut().poll_end(self.keyspace_id, round, own, Instant::now()) else {
+                continue;
+            };
+            if !keys.are_current(&admin).await? {
+                return Ok(());
+            }
+            // The segment stores every delivered change, so the next one resumes at the feed's current position.
+            let Some(at) = writer.close(common, own, &feed.position()).await? else { return Ok(()) };
+            feed.clear_barrier();
+            open_round = None;
+            report(SegmentEvent::Reached(at));
         }
+    }
+
+    fn location(&self) -> (&Target, &str) {
+        (&self.target, &self.directory)
     }
 
     /// Returns where the last gap ends, and records the keyspace if the archive does not know it yet.
@@ -267,11 +213,11 @@ impl Archive {
         let reached = self.now().await?;
         let record = Record { continuous_since: reached.0, ..self.record.clone() };
         record.write(&self.target, self.id()).await?;
-        let file = FileId { after: reached, number: 0 };
-        let writer = PartWriter::named(&self.name(file), keys.data_key.as_ref());
-        self.close(keys, writer, file, reached, &position).await?;
+        let from = ResumePoint::before(reached, position);
+        let mut writer = SegmentWriter::new(self.location(), keys, rand::random(), &from, reached);
+        writer.close(reached, reached, &from.position).await?;
         report(SegmentEvent::Gap(reached));
-        Ok(ResumePoint { reached, position })
+        Ok(from)
     }
 
     /// A new keyspace of the same name also refuses the archive's position, but its changes belong in another
@@ -281,49 +227,5 @@ impl Archive {
             return Ok(());
         }
         Err(keyspace_not_found(self.keyspace.name()))
-    }
-
-    /// Returns the end of the last complete segment.
-    async fn last(&self, keys: &WriteKeys) -> Result<Option<ResumePoint>> {
-        for file in self.target.files(&self.directory).await?.iter().rev() {
-            let Some(end) = self.target.read_footer(&file.name).await?.filter(|end| end.reached > 0) else { continue };
-            if let Some(position) = WatchPosition::from_bytes(keys.key_names.decrypt(&end.next)?) {
-                return Ok(Some(ResumePoint { reached: Timestamp(end.reached), position }));
-            }
-        }
-        Ok(None)
-    }
-
-    fn name(&self, FileId { after, number }: FileId) -> String {
-        format!("{}/{:020}-{:08x}-{number:04}", self.directory, after.0, self.writer)
-    }
-
-    /// Finishes and stores a file. The writer must have been created with the same file name.
-    async fn close(
-        &self,
-        keys: &WriteKeys,
-        writer: PartWriter,
-        file: FileId,
-        reached: Timestamp,
-        position: &WatchPosition,
-    ) -> Result<()> {
-        let (bytes, _) = writer.finish_at(keys.key_names.encrypt(&position.to_bytes()), reached);
-        self.target.write(&self.name(file), bytes).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_restore_point_needs_few_archive_files_from_before_it() {
-        let names: Vec<_> = (1..=20)
-            .flat_map(|segment_prefix| {
-                (0..2).map(move |n| format!("archive/c/2/{:020}-ab-{n:04}", segment_prefix * 10))
-            })
-            .collect();
-        let from = |since| needed_from(names.iter().map(String::as_str), Timestamp(since)).0;
-        assert_eq!([from(5), from(10), from(49), from(105), from(1000)], [0, 10, 10, 60, 160]);
     }
 }

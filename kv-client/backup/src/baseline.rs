@@ -46,7 +46,7 @@ enum BackupNeed {
 
 fn need(backups: &[Backup], name: &str, since: Timestamp) -> BackupNeed {
     let contains = |backup: &Backup| backup.manifest.keyspaces.contains_key(name);
-    if backups.iter().any(|backup| contains(backup) && backup.manifest.timestamp() >= since) {
+    if backups.iter().any(|backup| contains(backup) && backup.is_intact && backup.manifest.timestamp() >= since) {
         BackupNeed::Nothing
     } else if backups.iter().any(|backup| !backup.is_baseline && (backup.manifest.has_all || contains(backup))) {
         BackupNeed::Baseline

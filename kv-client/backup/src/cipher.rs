@@ -45,6 +45,11 @@ impl DataKey {
         (key.len() == KEY_BYTES).then(|| Self { key: hmac::Key::new(hmac::HMAC_SHA256, key), wrapped })
     }
 
+    /// Returns the ID of the backup key or tenant key that wraps this key.
+    pub(crate) fn key_id(&self) -> Option<u32> {
+        kv_keys::key::key_id(&self.wrapped)
+    }
+
     /// Returns the header and the cipher for a new file.
     pub(crate) fn new_file_cipher(&self, name: &str) -> (KeyHeader, FileCipher) {
         let key_header =

@@ -16,6 +16,8 @@
 //!
 //! Not here: keeping a pinned snapshot readable (kv-raft's data engine).
 
+#[cfg(test)]
+mod histories;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod restore;
@@ -31,6 +33,7 @@ pub mod resume;
 pub mod verify_keys;
 mod omissions;
 pub mod coverage;
+pub mod prune;
 mod inventory;
 mod selection;
 pub mod baseline;
@@ -38,12 +41,13 @@ pub mod create;
 pub mod users;
 mod fill;
 mod forward;
-pub mod prune;
 pub mod archiving;
 mod archive;
+mod segment_writer;
 mod newest;
 mod rounds;
-mod record;
+mod timeline;
+mod segment_ends;
 pub mod verify;
 pub mod write;
 mod leases;
@@ -55,6 +59,9 @@ mod encryption;
 mod snapshot;
 pub mod key_counts;
 pub mod listing;
+mod unlinked;
+mod segment;
+mod record;
 pub mod plan;
 pub mod manifest;
 pub mod standby;

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use kv_client::Timestamp;
 
 use crate::error::{BackupError, Result};
-use crate::manifest::{self, Manifest};
+use crate::manifest::{self, KeyspaceBackup, Manifest};
 use crate::plan::{Plan, format_time, is_id};
 use crate::target::Target;
+use crate::unlinked::Start;
 
 /// The most subdirectories that [`elsewhere`] searches.
 const SEARCHED_DIRECTORIES_MAX: usize = 20;
@@ -89,6 +90,8 @@ pub(crate) struct Backup {
     pub(crate) manifest: Manifest,
     /// Its files are in [`baselines`].
     pub(crate) is_baseline: bool,
+    /// False if a base backup is missing.
+    pub(crate) is_intact: bool,
 }
 
 impl Backup {
@@ -100,6 +103,12 @@ impl Backup {
     pub(crate) fn keyspace_id(&self, name: &str) -> Option<u32> {
         self.manifest.keyspaces.get(name).map(|keyspace| keyspace.keyspace_id)
     }
+
+    /// Describes one of its keyspaces for that keyspace's timeline.
+    pub(crate) fn start(&self, keyspace: &KeyspaceBackup) -> Start {
+        let backup_key_id = keyspace.backup_key_id.filter(|_| keyspace.sealed_for.is_none());
+        Start { at: self.manifest.timestamp(), backup_key_id, is_intact: self.is_intact }
+    }
 }
 
 /// Lists the finished backups and baselines of a cluster, the oldest first.
@@ -109,13 +118,20 @@ pub(crate) async fn of_cluster(target: &Target, cluster_id: &str) -> Result<Vec<
 
 /// Like [`of_cluster`], for a caller that has read the target's finished backups.
 pub(crate) async fn with_baselines(target: &Target, cluster_id: &str, listed: Vec<Manifest>) -> Result<Vec<Backup>> {
+    Ok(combine(cluster_id, listed, done(&baselines(target)).await?))
+}
+
+/// Merges the finished backups and baselines of a cluster, the oldest first.
+pub(crate) fn combine(cluster_id: &str, regular: Vec<Manifest>, baselines: Vec<Manifest>) -> Vec<Backup> {
     let mut backups = Vec::new();
-    for (manifests, is_baseline) in [(listed, false), (done(&baselines(target)).await?, true)] {
-        let own = manifests.into_iter().filter(|manifest| manifest.cluster_id == cluster_id);
-        backups.extend(own.map(|manifest| Backup { manifest, is_baseline }));
+    for (mut manifests, is_baseline) in [(regular, false), (baselines, true)] {
+        manifests.retain(|manifest| manifest.cluster_id == cluster_id);
+        let intact: BTreeSet<String> = restorable(&manifests).into_iter().map(str::to_owned).collect();
+        let backup = |manifest: Manifest| Backup { is_intact: intact.contains(&manifest.id), manifest, is_baseline };
+        backups.extend(manifests.into_iter().map(backup));
     }
     backups.sort_by_key(|backup| backup.manifest.at);
-    Ok(backups)
+    backups
 }
 
 /// Extracts the manifests of the finished backups from a list.
@@ -275,7 +291,7 @@ pub async fn delete(target: &Target, id: &str) -> Result<()> {
 #[cfg(test)]
 impl Backup {
     pub(crate) fn partial(at_ms: u64, keyspaces: &[(&str, u32)]) -> Self {
-        let keyspace = |keyspace_id| manifest::KeyspaceBackup { keyspace_id, ..Default::default() };
+        let keyspace = |keyspace_id| KeyspaceBackup { keyspace_id, ..Default::default() };
         let manifest = Manifest {
             format: manifest::FORMAT,
             id: at_ms.to_string(),
@@ -287,11 +303,12 @@ impl Backup {
             keyspaces: keyspaces.iter().map(|(name, id)| ((*name).to_owned(), keyspace(*id))).collect(),
             users: None,
         };
-        Self { manifest, is_baseline: false }
+        Self { manifest, is_baseline: false, is_intact: true }
     }
 
     pub(crate) fn full(at_ms: u64, keyspaces: &[(&str, u32)]) -> Self {
-        Self { manifest: Manifest { has_all: true, ..Self::partial(at_ms, keyspaces).manifest }, is_baseline: false }
+        let partial = Self::partial(at_ms, keyspaces);
+        Self { manifest: Manifest { has_all: true, ..partial.manifest }, ..partial }
     }
 
     pub(crate) fn baseline(at_ms: u64, keyspace: (&str, u32)) -> Self {

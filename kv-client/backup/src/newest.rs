@@ -13,12 +13,13 @@ use crate::error::Result;
 use crate::listing::{Backup, of_cluster};
 use crate::record::ArchiveId;
 use crate::target::Target;
+use crate::timeline::Start;
 
 /// A summary of the backups and baselines that contain one keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NewestBackup {
-    /// The timestamp of the newest one.
-    pub(crate) at: Option<Timestamp>,
+    /// The newest one that can be restored.
+    pub(crate) start: Option<Start>,
     /// The timestamp and the encoded watch position of the newest one that has a position.
     pub(crate) position: Option<(Timestamp, String)>,
 }
@@ -50,10 +51,11 @@ impl NewestBackups {
 /// Summarizes backups that are ordered by their timestamps.
 fn summarize(backups: &[Backup]) -> BTreeMap<u32, NewestBackup> {
     let mut all = BTreeMap::<u32, NewestBackup>::new();
-    for Backup { manifest, .. } in backups {
+    for backup in backups.iter().filter(|backup| backup.is_intact) {
+        let manifest = &backup.manifest;
         for keyspace in manifest.keyspaces.values() {
             let newest = all.entry(keyspace.keyspace_id).or_default();
-            newest.at = Some(manifest.timestamp());
+            newest.start = Some(backup.start(keyspace));
             if let Some(position) = &keyspace.position {
                 newest.position = Some((manifest.timestamp(), position.clone()));
             }
@@ -81,7 +83,8 @@ mod tests {
             target.write(&file(&id(at_ms), MANIFEST), to_file(&manifest)).await.unwrap();
             let (own, other) = futures::join!(backups.read(&target, archive(2)), backups.read(&target, archive(3)));
             let position = Some((Timestamp::from_millis(10), "first".to_owned()));
-            assert_eq!(own.unwrap(), NewestBackup { at: Some(Timestamp::from_millis(at_ms)), position });
+            let start = Some(Start { at: Timestamp::from_millis(at_ms), backup_key_id: None, is_intact: true });
+            assert_eq!(own.unwrap(), NewestBackup { start, position });
             assert_eq!(other.unwrap(), NewestBackup::default());
         }
     }

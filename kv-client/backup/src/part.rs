@@ -17,7 +17,7 @@
 //! Not here: the list of files (`manifest`); encrypting blocks (`cipher`).
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use kv_client::Timestamp;
+use kv_keys::key::key_id;
 use prost::Message;
 
 use crate::cipher::{DataKey, FileCipher, KeyHeader};
@@ -120,6 +120,10 @@ pub struct Footer {
     /// In an encrypted file, the tag that authenticates this footer.
     #[prost(bytes = "bytes", tag = "7")]
     pub proof: Bytes,
+    /// In the last file of an archive segment, a timestamp that no change in the segment exceeds; 0 in the files of
+    /// releases up to 0.1.1. Those drop it before they check the tag, so the tag does not cover it.
+    #[prost(fixed64, tag = "8")]
+    pub newest: u64,
 }
 
 #[doc(hidden)]
@@ -128,7 +132,7 @@ pub use self::Footer as End;
 impl Footer {
     /// Returns the bytes that the tag authenticates.
     fn authenticated_bytes(&self) -> Vec<u8> {
-        Self { proof: Bytes::new(), ..self.clone() }.encode_to_vec()
+        Self { proof: Bytes::new(), newest: 0, ..self.clone() }.encode_to_vec()
     }
 }
 
@@ -259,16 +263,16 @@ impl PartWriter {
 
     /// Returns the finished file and its footer.
     pub(crate) fn finish(self, next: Bytes) -> (Bytes, Footer) {
-        self.finish_at(next, Timestamp(0))
+        self.finish_with(Footer { next, ..Footer::default() })
     }
 
-    /// Finishes an archive file, recording the timestamp up to which it completes the archive.
-    pub(crate) fn finish_at(mut self, next: Bytes, reached: Timestamp) -> (Bytes, Footer) {
+    /// Like [`Self::finish`], with the footer's fields that do not summarise the file.
+    pub(crate) fn finish_with(mut self, footer: Footer) -> (Bytes, Footer) {
         self.content.close();
         self.write_blocks();
         let Blocks { entries, bytes, digest, .. } = self.content;
         let checksum = crc32c::crc32c(&self.file);
-        let mut footer = Footer { entries, bytes, checksum, next, reached: reached.0, ..Footer::default() };
+        let mut footer = Footer { entries, bytes, checksum, ..footer };
         match &self.cipher {
             Some(cipher) => footer.proof = cipher.footer_tag(self.blocks, &footer.authenticated_bytes()),
             None => footer.digest = digest.to_hex(),
@@ -349,6 +353,13 @@ pub(crate) fn read_footer(tail: &Bytes) -> Option<Footer> {
     let begin = rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?;
     let frame = take_frame(&mut tail.slice(begin..rest.len())).ok()?;
     (frame.kind == 2).then(|| Footer::decode(frame.bytes).ok()).flatten()
+}
+
+/// Decodes the ID of the key that decrypts a file from the file's first bytes.
+pub(crate) fn read_key_id(head: &Bytes) -> Option<u32> {
+    let mut frames = (head.starts_with(MAGIC) && head.len() >= HEADER_BYTES).then(|| head.slice(HEADER_BYTES..))?;
+    let frame = take_frame(&mut frames).ok().filter(|frame| frame.kind == 3)?;
+    key_id(&KeyHeader::decode(frame.bytes).ok()?.wrapped_key)
 }
 
 impl Part {

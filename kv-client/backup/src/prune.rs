@@ -1,7 +1,10 @@
 //! Applies a retention period to a target: deletes the backups and archived changes that are no longer needed.
 //!
 //! Invariants: each cluster's latest backup is kept, and so is every base of a kept incremental backup. A backup that
-//! has lost a base never replaces one that can be restored.
+//! has lost a base never replaces one that can be restored. An archive keeps exactly the segments that a restore reads
+//! from its keyspace's last backup before the cutoff, or from any later one.
+//!
+//! Not here: which segments those are (`timeline`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,16 +12,23 @@ use futures::future::LocalBoxFuture;
 use kv_client::Timestamp;
 use kv_proto::timestamp::now_ms;
 
-use crate::archive::{begins_after, needed_from};
-use crate::error::Result;
-use crate::listing::{Listed, baselines, delete, finished, list, plan, restorable};
+use crate::error::{BackupError, Result};
+use crate::inventory::{Timelines, archived};
+use crate::listing::{
+    Backup, BackupSelector, Listed, baselines, combine, delete, find, finished, list, plan, restorable,
+};
 use crate::manifest::Manifest;
 use crate::plan::id as name_at;
-use crate::record::{ARCHIVE, Record};
-use crate::target::{File, Target};
+use crate::record::Record;
+use crate::segment::{Listing, Note, SegmentName};
+use crate::segment_ends::Window;
+use crate::target::Target;
 
 /// How long an unfinished backup is spared. Its writer may have a different clock, or be waiting out a cluster outage.
 const GRACE_MS: u64 = 24 * 3600 * 1000;
+
+/// Only the name of a note counts. Earlier releases read the end of every file, which some stores refuse for an empty one.
+const NOTE_CONTENT: &str = "The name of this file says from when on a segment needs no earlier one.\n";
 
 /// The result of [`prune`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,92 +72,153 @@ fn needed<'m>(done: &[&'m Manifest], bases: &'m [String], from: Timestamp) -> BT
     needed
 }
 
-/// Returns the timestamp from which the archives of keyspaces that exist at `from` are needed. `kept` are the backups
-/// that stay.
-///
-/// A backup of named keyspaces stays forever if it is the last that contains a deleted one. It must not hold the other
-/// archives.
-fn archive_start(kept: &[&Manifest], bases: &[String], records: &BTreeMap<u32, Record>, from: Timestamp) -> Timestamp {
-    let names = |is_deleted: bool| -> BTreeSet<&String> {
-        let records = records.values().filter(|record| record.is_deleted_by(from) == is_deleted);
-        records.map(|record| &record.name).collect()
-    };
-    let deleted = names(true);
-    let existing = names(false);
-    let mut reduced: Vec<Manifest> = kept.iter().copied().cloned().collect();
-    for manifest in &mut reduced {
-        manifest.keyspaces.retain(|name, _| !deleted.contains(name) || existing.contains(name));
-    }
-    let unneeded = surplus(&reduced.iter().collect::<Vec<_>>(), bases, from);
-    let oldest = reduced.iter().find(|manifest| manifest.has_all || !unneeded.contains(&manifest.id));
-    oldest.map(Manifest::timestamp).unwrap_or_default()
+/// A backup or baseline in progress.
+struct Unfinished {
+    cluster_id: String,
+    at: Timestamp,
+    base: Option<String>,
+    keyspace_ids: Vec<u32>,
 }
 
-/// Deletes the archived changes of a cluster that none of its `kept` backups needs, and returns the number of their
-/// files.
-async fn prune_archive(target: &Target, kept: &[&Manifest], bases: &[String], from: Timestamp) -> Result<usize> {
-    let Some(oldest) = kept.first() else { return Ok(0) };
-    let records = Record::read_all(target, &oldest.cluster_id).await?;
-    let start = archive_start(kept, bases, &records, from);
-    let files = target.files(&format!("{ARCHIVE}/{}", oldest.cluster_id)).await?;
-    let keyspace_id = |file: &File| file.name.split('/').nth(2)?.parse::<u32>().ok();
+/// A backup or baseline from which a keyspace is restored at the cutoff.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Base {
+    at: Timestamp,
+    /// A later backup of all keyspaces, before the cutoff, lacks the keyspace.
+    omitted_at: Option<Timestamp>,
+}
+
+/// Returns, by keyspace ID, the backups that restore each name at `from`. One that has lost its base counts besides the
+/// last intact one, because the base may be put back.
+fn bases(backups: &[Backup], from: Timestamp) -> BTreeMap<u32, Vec<Base>> {
+    let mut bases = BTreeMap::<u32, Vec<Base>>::new();
+    let mut settled = BTreeSet::new();
+    let mut omitted_at = None;
+    for Backup { manifest, is_intact, .. } in backups.iter().rev().filter(|one| one.manifest.timestamp() <= from) {
+        for (name, keyspace) in &manifest.keyspaces {
+            if !settled.contains(name) {
+                bases.entry(keyspace.keyspace_id).or_default().push(Base { at: manifest.timestamp(), omitted_at });
+            }
+            settled.extend(is_intact.then_some(name));
+        }
+        if manifest.has_all && *is_intact {
+            omitted_at = Some(manifest.timestamp());
+        }
+    }
+    bases
+}
+
+/// Deletes the archived changes and the baselines of a cluster that no restore at or after `from` needs, and returns
+/// the number of their files. `backups` include the `pruned` ones, which were just deleted.
+async fn prune_cluster(
+    target: &Target,
+    cluster_id: &str,
+    backups: &[Backup],
+    pruned: &[String],
+    unfinished: &[Unfinished],
+    from: Timestamp,
+) -> Result<usize> {
+    let records = Record::read_all(target, cluster_id).await?;
+    let mut bases = bases(backups, from);
+    for Unfinished { at, keyspace_ids, .. } in unfinished.iter().filter(|one| one.cluster_id == cluster_id) {
+        for id in keyspace_ids {
+            bases.entry(*id).or_default().push(Base { at: *at, omitted_at: None });
+        }
+    }
+    let timelines = Timelines::new(cluster_id, backups, &records);
+    let mut oldest = BTreeMap::new();
+    for Backup { manifest, .. } in
+        backups.iter().rev().filter(|one| one.is_baseline || !pruned.contains(&one.manifest.id))
+    {
+        oldest.extend(manifest.keyspaces.values().map(|keyspace| (keyspace.keyspace_id, manifest.timestamp())));
+    }
+    let mut ends = BTreeMap::new();
     let mut deleted = 0;
-    for keyspace in files.chunk_by(|one, other| keyspace_id(one) == keyspace_id(other)) {
-        let record = keyspace.first().and_then(keyspace_id).and_then(|id| records.get(&id));
-        let start = if record.is_some_and(|record| record.is_deleted_by(from)) { oldest.timestamp() } else { start };
-        let start = needed_from(keyspace.iter().map(|file| file.name.as_str()), start);
-        let is_obsolete = |file: &&File| begins_after(&file.name).is_some_and(|begin| begin < start);
-        let obsolete: Vec<File> = keyspace.iter().filter(is_obsolete).cloned().collect();
-        deleted += obsolete.len();
-        target.delete_all(obsolete).await?;
+    for keyspace_id in archived(target, cluster_id).await? {
+        let bases = bases.get(&keyspace_id).map(Vec::as_slice).unwrap_or_default();
+        let directory = timelines.directory(keyspace_id);
+        let mut files = target.files(&directory).await?;
+        let listing = Listing::of(files.iter().map(|file| file.name.as_str()));
+        let since = bases.iter().map(|base| base.at).fold(from, Timestamp::min);
+        let timeline =
+            timelines.read(target, keyspace_id, listing, Window { until: from, ..Window::since(since) }).await?;
+        ends.insert(keyspace_id, timeline.end());
+        let kept: Vec<_> = bases.iter().filter(|base| base.is_needed(timeline.end())).map(|base| base.at).collect();
+        let obsolete = timeline.prune(&kept, from, oldest.get(&keyspace_id).map_or(since, |oldest| since.min(*oldest)));
+        for path in obsolete.kept_notes.iter().map(|note| note.path(&directory)) {
+            if files.binary_search_by(|file| file.name.cmp(&path)).is_err() {
+                target.write(&path, NOTE_CONTENT.into()).await?;
+            }
+        }
+        files.retain(|file| {
+            SegmentName::parse(&file.name).is_some_and(|(name, _)| obsolete.segments.contains(&name))
+                || Note::parse(&file.name).is_some_and(|note| !obsolete.kept_notes.contains(&note))
+        });
+        deleted += files.len();
+        target.delete_all(files).await?;
+    }
+    for baseline in backups.iter().filter(|backup| backup.is_baseline).map(|backup| &backup.manifest) {
+        if is_superseded(baseline, &bases, &ends, from) {
+            delete(&baselines(target), &baseline.id).await?;
+            deleted += 1 + baseline.keyspaces.values().map(|keyspace| keyspace.parts.len()).sum::<usize>();
+        }
     }
     Ok(deleted)
 }
 
-/// Whether a later backup or baseline replaces a baseline for all times from `from` on.
-fn is_superseded<'m>(baseline: &Manifest, mut others: impl Iterator<Item = &'m Manifest>, from: Timestamp) -> bool {
-    others.any(|other| {
-        let covers = other.has_all || baseline.keyspaces.keys().all(|name| other.keyspaces.contains_key(name));
-        other.cluster_id == baseline.cluster_id && other.at > baseline.at && other.timestamp() <= from && covers
-    })
-}
-
-/// Deletes superseded baselines, and returns the number of their files. `backups` are those of the clusters to prune.
-async fn prune_baselines(target: &Target, backups: &[Manifest], from: Timestamp) -> Result<usize> {
-    let target = baselines(target);
-    let listed = list(&target).await?;
-    sweep(&target, &listed).await?;
-    let mut done = finished(listed);
-    done.retain(|baseline| backups.iter().any(|backup| backup.cluster_id == baseline.cluster_id));
-    let restorable = restorable(backups);
-    let others = backups.iter().filter(|backup| restorable.contains(backup.id.as_str())).chain(&done);
-    let mut files = 0;
-    for baseline in done.iter().filter(|baseline| is_superseded(baseline, others.clone(), from)) {
-        delete(&target, &baseline.id).await?;
-        files += 1 + baseline.keyspaces.values().map(|keyspace| keyspace.parts.len()).sum::<usize>();
+impl Base {
+    /// A backup of all keyspaces that lacks a keyspace shows its deletion, unless the archive goes on: the keyspace was
+    /// then created while that backup began.
+    fn is_needed(&self, archive_end: Timestamp) -> bool {
+        self.omitted_at.is_none_or(|omitted_at| archive_end > omitted_at)
     }
-    Ok(files)
 }
 
-/// Deletes abandoned backups, and returns the bases of unfinished ones.
-async fn sweep(target: &Target, listed: &[Listed]) -> Result<Vec<String>> {
-    let mut bases = Vec::new();
+/// Whether a later backup or baseline replaces a baseline for all times from `from` on. `ends` are those of the archives.
+fn is_superseded(
+    baseline: &Manifest,
+    bases: &BTreeMap<u32, Vec<Base>>,
+    ends: &BTreeMap<u32, Timestamp>,
+    from: Timestamp,
+) -> bool {
+    let is_base = |id: u32| {
+        let end = ends.get(&id).copied().unwrap_or_default();
+        bases.get(&id).into_iter().flatten().any(|base| base.at == baseline.timestamp() && base.is_needed(end))
+    };
+    baseline.timestamp() <= from && !baseline.keyspaces.values().any(|keyspace| is_base(keyspace.keyspace_id))
+}
+
+/// Deletes abandoned backups, and returns the other unfinished ones.
+async fn sweep(target: &Target, listed: &[Listed]) -> Result<Vec<Unfinished>> {
+    let mut unfinished = Vec::new();
     let now_ms = now_ms();
     for listed in listed {
         let Listed::Unfinished { id } = listed else { continue };
-        let is_left = match plan(target, id).await? {
-            Some(plan) => {
-                bases.extend(plan.base);
-                plan.until_ms.saturating_add(GRACE_MS) < now_ms
+        if let Some(plan) = plan(target, id).await? {
+            let is_abandoned = plan.until_ms.saturating_add(GRACE_MS) < now_ms;
+            if is_abandoned {
+                delete(target, id).await?;
             }
-            // Without a plan, this is the remainder of an interrupted deletion.
-            None => *id < name_at(now_ms.saturating_sub(GRACE_MS)),
-        };
-        if is_left {
-            delete(target, id).await?;
+            let keyspace_ids = plan.keyspaces.iter().filter(|_| !is_abandoned).map(|one| one.keyspace_id).collect();
+            unfinished.push(Unfinished { at: plan.at(), cluster_id: plan.cluster_id, base: plan.base, keyspace_ids });
+            continue;
+        }
+        match find(target, BackupSelector { id: Some(id), ..BackupSelector::default() }).await {
+            // The backup has finished since it was listed.
+            Ok(manifest) => {
+                let keyspace_ids = manifest.keyspaces.values().map(|one| one.keyspace_id).collect();
+                let at = manifest.timestamp();
+                unfinished.push(Unfinished { at, cluster_id: manifest.cluster_id, base: manifest.base, keyspace_ids });
+            }
+            // Without a plan and a manifest, this is the remainder of an interrupted deletion.
+            Err(BackupError::Refused { .. }) if *id < name_at(now_ms.saturating_sub(GRACE_MS)) => {
+                delete(target, id).await?
+            }
+            Err(BackupError::Refused { .. }) => {}
+            Err(error) => return Err(error),
         }
     }
-    Ok(bases)
+    Ok(unfinished)
 }
 
 /// Deletes abandoned backups, and the backups and archived changes that no restore at or after `from` needs. `of`
@@ -189,7 +260,8 @@ fn surplus_of_all_clusters(done: &[Manifest], bases: &[String], from: Timestamp)
 
 async fn run(target: &Target, from: Timestamp, of: Option<&str>) -> Result<Pruned> {
     let listed = list(target).await?;
-    let bases = sweep(target, &listed).await?;
+    let mut unfinished = sweep(target, &listed).await?;
+    let bases: Vec<String> = unfinished.iter().filter_map(|one| one.base.clone()).collect();
     let mut done = finished(listed);
     done.retain(|manifest| of.is_none_or(|cluster| manifest.cluster_id == cluster));
     let mut pruned = Pruned { backups: surplus_of_all_clusters(&done, &bases, from), files: 0 };
@@ -197,11 +269,12 @@ async fn run(target: &Target, from: Timestamp, of: Option<&str>) -> Result<Prune
     for id in pruned.backups.iter().rev() {
         delete(target, id).await?;
     }
-    pruned.files += prune_baselines(target, &done, from).await?;
-    for cluster in clusters(&done) {
-        let is_kept = |manifest: &&Manifest| manifest.cluster_id == cluster && !pruned.backups.contains(&manifest.id);
-        let kept: Vec<&Manifest> = done.iter().filter(is_kept).collect();
-        pruned.files += prune_archive(target, &kept, &bases, from).await?;
+    let listed = list(&baselines(target)).await?;
+    unfinished.extend(sweep(&baselines(target), &listed).await?);
+    let baselines = finished(listed);
+    for cluster_id in clusters(&done) {
+        let backups = combine(cluster_id, done.clone(), baselines.clone());
+        pruned.files += prune_cluster(target, cluster_id, &backups, &pruned.backups, &unfinished, from).await?;
     }
     Ok(pruned)
 }
@@ -258,33 +331,41 @@ mod tests {
         assert!(restorable([&backup("a", 10, Some("a"), &["k"])]).is_empty());
     }
 
+    /// Returns the times of the backups from which the archive of each keyspace is kept at 40 ms.
+    fn kept(backups: &[Backup]) -> Vec<(u32, u64)> {
+        let bases = bases(backups, Timestamp::from_millis(40)).into_iter();
+        let bases = bases.flat_map(|(id, bases)| bases.into_iter().map(move |base| (id, base)));
+        bases.filter(|(_, base)| base.is_needed(Timestamp(0))).map(|(id, base)| (id, base.at.millis())).collect()
+    }
+
     #[test]
     fn the_last_backup_of_a_deleted_keyspace_does_not_hold_the_other_archives() {
-        let only = |id, at, names: &[&str]| Manifest { has_all: false, ..backup(id, at, None, names) };
-        let first = only("a", 10, &["k", "gone"]);
-        let later = only("b", 30, &["k"]);
-        let mut records = BTreeMap::from([(2, Record::new("k", 1)), (3, Record::new("gone", 1))]);
-        let start =
-            |first, records: &BTreeMap<u32, Record>| archive_start(&[first, &later], &[], records, Timestamp(40)).0;
-        assert_eq!(start(&first, &records), 10);
-        records.insert(3, Record { deleted_by: Some(41), ..Record::new("gone", 1) });
-        assert_eq!(start(&first, &records), 10, "it was deleted within the time to keep");
-        records.insert(3, Record { deleted_by: Some(20), ..Record::new("gone", 1) });
-        assert_eq!(start(&first, &records), 30);
-        let full = backup("a", 10, None, &["k", "gone"]);
-        assert_eq!(start(&full, &records), 10, "a restore of all keyspaces starts from it");
-        records.insert(4, Record::new("gone", 25));
-        assert_eq!(start(&first, &records), 10, "the new keyspace of that name may have an older baseline");
+        let mut backups = vec![Backup::partial(10, &[("k", 2), ("gone", 3)]), Backup::partial(30, &[("k", 2)])];
+        assert_eq!(kept(&backups), [(2, 30), (3, 10)]);
+        backups.push(Backup::baseline(41, ("gone", 4)));
+        assert_eq!(kept(&backups), [(2, 30), (3, 10)], "the name was used again within the time to keep");
+        backups[2] = Backup::baseline(35, ("gone", 4));
+        assert_eq!(kept(&backups), [(2, 30), (4, 35)]);
+        backups[1].is_intact = false;
+        assert_eq!(kept(&backups), [(2, 30), (2, 10), (4, 35)]);
     }
 
     #[test]
     fn a_baseline_stays_until_a_later_backup_of_its_keyspace_is_old_enough() {
-        let only = |at, name| Manifest { has_all: false, ..backup("", at, None, &[name]) };
-        let superseded = |other: Manifest, from| is_superseded(&only(20, "k"), [&other].into_iter(), Timestamp(from));
-        assert!(superseded(only(30, "k"), 30) && superseded(backup("", 30, None, &[]), 30));
-        assert!(!superseded(only(30, "k"), 29) && !superseded(only(30, "other"), 99));
-        assert!(!superseded(only(20, "k"), 99) && !superseded(backup("", 10, None, &["k"]), 99));
-        assert!(!superseded(Manifest { cluster_id: "other".into(), ..only(30, "k") }, 99));
+        let baseline = Backup::baseline(20, ("k", 2));
+        let superseded_with = |other: Backup, from, archive_end| {
+            let from = Timestamp::from_millis(from);
+            let mut backups = [baseline.clone(), other];
+            backups.sort_by_key(|backup| backup.manifest.at);
+            let ends = BTreeMap::from([(2, Timestamp::from_millis(archive_end))]);
+            is_superseded(&baseline.manifest, &bases(&backups, from), &ends, from)
+        };
+        let superseded = |other, from| superseded_with(other, from, 25);
+        let only = |at, keyspace| Backup::partial(at, &[keyspace]);
+        assert!(superseded(only(30, ("k", 2)), 30) && superseded(Backup::full(30, &[]), 30));
+        assert!(!superseded(only(30, ("k", 2)), 29) && !superseded(only(30, ("other", 3)), 99));
+        assert!(!superseded(only(20, ("k", 2)), 99) && !superseded(Backup::full(10, &[("k", 2)]), 99));
+        assert!(!superseded_with(Backup::full(30, &[]), 99, 31), "the keyspace still exists");
     }
 
     #[test]

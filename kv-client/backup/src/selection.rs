@@ -5,7 +5,7 @@
 //! - a requested time is restored exactly for every keyspace, or refused with the last time that can be restored;
 //! - every keyspace that is left out, or that ends earlier than others, gets a warning.
 //!
-//! Not here: reading the target (inventory), writing keys (restore).
+//! Not here: reading the target (inventory), what one keyspace's archive covers (timeline), writing keys (restore).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -13,11 +13,11 @@ use std::ops::RangeInclusive;
 use kv_client::Timestamp;
 
 use crate::error::{BackupError, Result};
-use crate::forward::{ArchiveCoverage, SegmentIndex};
 use crate::listing::Backup;
 use crate::manifest::Manifest;
 use crate::plan::{format_time, last_complete_millisecond};
 use crate::record::Record;
+use crate::timeline::{Files, Reach, Timeline};
 
 /// The restore that the user requested.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +33,7 @@ pub(crate) struct Request<'a> {
 }
 
 impl Request<'_> {
-    fn limit(&self) -> Timestamp {
+    pub(crate) fn limit(&self) -> Timestamp {
         self.until.unwrap_or(Timestamp::MAX)
     }
 
@@ -43,6 +43,15 @@ impl Request<'_> {
 
     fn wants_new_keyspaces(&self) -> bool {
         self.only.is_empty() && self.start.has_all
+    }
+
+    /// Whether a later backup would have been the start, had the user not named another.
+    fn passed_over(&self, later: &Backup) -> bool {
+        let has_wanted = match self.only {
+            [] => later.manifest.has_all || !self.start.has_all,
+            names => names.iter().all(|name| later.keyspace_id(name).is_some()),
+        };
+        !later.is_baseline && has_wanted
     }
 
     fn is_in_window(&self, backup: &Backup) -> bool {
@@ -57,7 +66,7 @@ pub(crate) struct Inventory {
     pub(crate) backups: Vec<Backup>,
     pub(crate) records: BTreeMap<u32, Record>,
     /// The archives of [`Inventory::archives_needed`], by keyspace ID.
-    pub(crate) indexes: BTreeMap<u32, SegmentIndex>,
+    pub(crate) timelines: BTreeMap<u32, Timeline>,
     /// For every other archive, the timestamps after which its first and last segments begin.
     pub(crate) others: BTreeMap<u32, RangeInclusive<Timestamp>>,
 }
@@ -86,7 +95,8 @@ pub(crate) struct Selection<'a> {
 struct Candidate<'a> {
     name: &'a str,
     backup: &'a Backup,
-    reach: ArchiveCoverage,
+    timeline: Option<&'a Timeline>,
+    reach: Reach,
     is_archived: bool,
     is_deleted: bool,
 }
@@ -117,15 +127,18 @@ impl Candidate<'_> {
 impl Inventory {
     /// The inventory for restoring a backup itself, without the archive.
     pub(crate) fn of_backup(manifest: Manifest) -> Self {
-        Self { backups: vec![Backup { manifest, is_baseline: false }], ..Self::default() }
+        Self { backups: vec![Backup { manifest, is_baseline: false, is_intact: true }], ..Self::default() }
     }
 
     /// Returns the keyspace IDs whose archives a request may need, each with the timestamp of its oldest usable backup.
     pub(crate) fn archives_needed(&self, request: &Request<'_>) -> BTreeMap<u32, Timestamp> {
         let mut needed = BTreeMap::new();
         for name in self.names(request) {
-            let earlier = self.newest(name, request.start.timestamp()).filter(|_| request.is_named(name));
-            for backup in earlier.into_iter().chain(self.backups.iter().filter(|backup| request.is_in_window(backup))) {
+            let newest = self.newest(name, request.start.timestamp());
+            let intact = self.newest_intact(name, request.start.timestamp());
+            let earlier = intact.into_iter().chain(newest);
+            let earlier = earlier.filter(|_| request.is_named(name) || request.start.keyspaces.contains_key(name));
+            for backup in earlier.chain(self.backups.iter().filter(|backup| request.is_in_window(backup))) {
                 if let Some(id) = backup.keyspace_id(name) {
                     needed.entry(id).or_insert(backup.manifest.timestamp());
                 }
@@ -158,9 +171,12 @@ impl Inventory {
         warnings.extend(self.without_backup(request));
         let selected = candidates.into_iter().map(|candidate| {
             let restorable = request.until.unwrap_or_else(|| candidate.last_restorable());
-            let Candidate { name, backup, reach, .. } = candidate;
+            let Candidate { name, backup, timeline, reach, .. } = candidate;
             let at = reach.reached.min(request.limit());
-            (name.to_owned(), Selected { backup, at, restorable, segments: reach.segments })
+            let Files { segments, doubtful_until } =
+                timeline.map(|timeline| timeline.files(backup.manifest.timestamp(), at)).unwrap_or_default();
+            warnings.extend(doubtful_until.map(|until| doubt(name, until.min(at))));
+            (name.to_owned(), Selected { backup, at, restorable, segments })
         });
         Ok(Selection { keyspaces: selected.collect(), warnings })
     }
@@ -176,6 +192,11 @@ impl Inventory {
 
     fn newest(&self, name: &str, limit: Timestamp) -> Option<&Backup> {
         self.backups.iter().rfind(|backup| backup.manifest.timestamp() <= limit && backup.keyspace_id(name).is_some())
+    }
+
+    fn newest_intact(&self, name: &str, limit: Timestamp) -> Option<&Backup> {
+        let mut intact = self.backups.iter().filter(|backup| backup.is_intact);
+        intact.rfind(|backup| backup.manifest.timestamp() <= limit && backup.keyspace_id(name).is_some())
     }
 
     /// Returns the keyspaces to restore, and a warning for each one that is left out.
@@ -207,29 +228,38 @@ impl Inventory {
         let limit = request.limit();
         let newest = self.newest(name, limit)?;
         let id = newest.keyspace_id(name)?;
-        let no_archive = SegmentIndex::default();
-        let index = self.indexes.get(&id).unwrap_or(&no_archive);
-        let is_archived = !index.is_empty();
-        let follow = |backup: &'a Backup| (backup, index.reach(backup.manifest.timestamp(), limit));
-        let is_start = |backup: &&Backup| !backup.is_baseline && backup.manifest.id == request.start.id;
-        let start = self.backups.iter().find(is_start).filter(|start| start.keyspace_id(name) == Some(id));
-        let best = follow(newest);
-        let is_as_good = |(_, reach): &(&Backup, ArchiveCoverage)| {
-            !is_archived || reach.damages.is_empty() && reach.reached >= best.1.reached.min(limit)
+        let timeline = self.timelines.get(&id);
+        let is_archived = self.is_archived(id);
+        let follow = |backup: &'a Backup| {
+            let since = backup.manifest.timestamp();
+            (backup, timeline.unwrap_or(&Timeline::default()).reach(since))
         };
-        let (backup, reach) = start.map(follow).filter(is_as_good).unwrap_or(best);
+        let is_usable = |backup: &&Backup| backup.is_intact && backup.keyspace_id(name) == Some(id);
+        let is_start = |backup: &&Backup| !backup.is_baseline && backup.manifest.id == request.start.id;
+        let start = self.backups.iter().find(is_start).filter(is_usable).map(follow);
+        let best = follow(newest);
+        let is_as_good = |(_, reach): &(&Backup, Reach)| {
+            // If the archive ends within the millisecond of the newest backup, only that backup stands for it.
+            let passes_newest = reach.reached.millis() > newest.manifest.timestamp().millis();
+            reach.reached >= limit || passes_newest && reach.reached >= best.1.reached
+        };
+        // Without an archive, the user's choice of an older backup stands.
+        let start = start.filter(|start| is_as_good(start) || !is_archived && request.passed_over(newest));
+        // The newest backup may have lost its base.
+        let intact = || self.newest_intact(name, limit).filter(is_usable).map(follow).filter(is_as_good);
+        let (backup, reach) = start.or_else(intact).unwrap_or(best);
         // Archives of earlier builds have no records, but a later backup of all keyspaces also shows a deletion.
         let shows_deletion = |later: &Backup| {
             let at = later.manifest.timestamp();
             later.manifest.has_all && later.keyspace_id(name).is_none() && reach.reached < at && at <= limit
         };
         let is_deleted = self.is_deleted(id, limit) || is_archived && self.backups.iter().any(shows_deletion);
-        Some(Candidate { name, backup, reach, is_archived, is_deleted })
+        Some(Candidate { name, backup, timeline, reach, is_archived, is_deleted })
     }
 
     /// Whether a keyspace of [`Inventory::archives_needed`] has any archive files.
     pub(crate) fn is_archived(&self, id: u32) -> bool {
-        self.indexes.get(&id).is_some_and(|index| !index.is_empty())
+        self.timelines.get(&id).is_some_and(|timeline| !timeline.is_empty())
     }
 
     fn is_deleted(&self, id: u32, limit: Timestamp) -> bool {
@@ -277,6 +307,14 @@ impl Inventory {
         }
         until
     }
+}
+
+fn doubt(name: &str, until: Timestamp) -> String {
+    format!(
+        "keyspace {name} may lack changes up to {} if release 0.1.1 or earlier has pruned the target: the archive does not \
+         show whether one of its segments had a predecessor",
+        format_time(until)
+    )
 }
 
 /// Warns if the latest state of an archived keyspace is older than its archive, or than the `newest` keyspace.

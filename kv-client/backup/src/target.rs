@@ -15,13 +15,16 @@ use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMo
 use tokio::task::spawn_blocking;
 
 use crate::error::{BackupError, ErrorContext as _, Result};
-use crate::part::{Footer, footer_bytes, read_footer};
+use crate::part::{Footer, footer_bytes, read_footer, read_key_id};
 pub use crate::s3::Startup;
 use crate::s3_settings::{S3Settings, parse_address};
 use crate::{local, s3};
 
 /// Enough for the footer of most files.
 const FOOTER_READ_BYTES: u64 = 16 << 10;
+
+/// Enough for the key header of an encrypted file.
+const KEY_HEADER_READ_BYTES: u64 = 1 << 10;
 
 /// An archive has thousands of files for each day, and each takes a request to delete.
 const CONCURRENT_DELETES: usize = 16;
@@ -31,6 +34,12 @@ const PROBE: &str = "backups/probe";
 
 const INVALID_URL: &str = "the URL has an invalid bucket name or path: use s3://BUCKET/PREFIX, with any credentials in \
                            AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+
+#[cfg(test)]
+thread_local! {
+    /// Counts the requests of this thread for the content of files.
+    pub(crate) static READS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
 
 /// An open directory or bucket that stores backups. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -151,7 +160,7 @@ impl Target {
     }
 
     /// Creates an empty target in memory for the deterministic simulation. A directory would need other threads.
-    #[cfg(feature = "sim")]
+    #[cfg(any(test, feature = "sim"))]
     #[must_use]
     pub fn in_memory() -> Self {
         let store = Arc::new(object_store::memory::InMemory::new());
@@ -238,18 +247,34 @@ impl Target {
 
     /// Reads a file's footer. Returns `None` if the file is missing, truncated or corrupt.
     pub(crate) async fn read_footer(&self, file: &str) -> Result<Option<Footer>> {
+        Ok(self.read_end(file).await?.map(|(footer, _)| footer))
+    }
+
+    /// Like [`Self::read_footer`], and also returns the last bytes of the file.
+    pub(crate) async fn read_end(&self, file: &str) -> Result<Option<(Footer, Bytes)>> {
         let mut wanted = FOOTER_READ_BYTES;
         loop {
             let Some(tail) = self.read_tail(file, wanted).await? else { return Ok(None) };
             match footer_bytes(&tail) {
                 // A footer with the watch position of many shards is larger.
                 Some(bytes) if bytes > wanted && tail.len() as u64 == wanted => wanted = bytes,
-                Some(_) | None => return Ok(read_footer(&tail)),
+                Some(_) | None => return Ok(read_footer(&tail).map(|footer| (footer, tail))),
             }
         }
     }
 
+    /// Returns the ID of the key that decrypts a file. `tail` is from [`Self::read_end`], and often the whole file.
+    pub(crate) async fn read_key_id(&self, file: &str, tail: &Bytes) -> Result<Option<u32>> {
+        if (tail.len() as u64) < FOOTER_READ_BYTES {
+            return Ok(read_key_id(tail));
+        }
+        let options = GetOptions { range: Some(GetRange::Bounded(0..KEY_HEADER_READ_BYTES)), ..GetOptions::default() };
+        Ok(self.get(file, options).await?.as_ref().and_then(read_key_id))
+    }
+
     async fn get(&self, file: &str, options: GetOptions) -> Result<Option<Bytes>> {
+        #[cfg(test)]
+        READS.set(READS.get() + 1);
         let read = async { self.store.get_opts(&self.at(file), options).await?.bytes().await };
         match read.await {
             Ok(bytes) => Ok(Some(bytes)),

@@ -78,6 +78,12 @@ pub async fn check_archive(
     let mut is_archived = false;
     for (name, Selected { backup: source, segments, .. }) in &keyspaces {
         let Some(keyspace) = source.manifest.keyspaces.get(name) else { continue };
+        // A restore can do without a damaged file if another archiver has stored the same changes.
+        let timeline = inventory.timelines.get(&keyspace.keyspace_id);
+        let damages = timeline.map(|timeline| timeline.damages_after(source.manifest.timestamp())).unwrap_or_default();
+        if !damages.is_empty() {
+            return Err(BackupError::Damaged { damages });
+        }
         if source.is_baseline {
             let (target, progress) = (baselines(target), Progress::new(None));
             match keys {

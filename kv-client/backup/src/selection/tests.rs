@@ -6,8 +6,8 @@ fn ms(millis: u64) -> Timestamp {
 
 /// Builds an inventory from backups and, for each keyspace ID, the spans of its segments in milliseconds.
 fn inventory(backups: Vec<Backup>, archives: &[(u32, &[(u64, u64)])]) -> Inventory {
-    let indexes = archives.iter().map(|(id, spans)| (*id, SegmentIndex::of_spans(spans))).collect();
-    Inventory { backups, indexes, ..Inventory::default() }
+    let timelines = archives.iter().map(|(id, spans)| (*id, Timeline::of_spans(spans))).collect();
+    Inventory { backups, timelines, ..Inventory::default() }
 }
 
 fn deleted(name: &str, by: u64) -> Record {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::tls::secret::ClusterSecret;
-use kv_tests::clients::kvctl::command;
+use kv_tests::clients::kvctl::{command, start};
 use kv_tests::clients::secured::{self, ClusterCredentials};
 use kv_tests::cluster::Cluster;
 use kv_tests::command_output::CommandOutput;
@@ -107,6 +107,44 @@ async fn use_secrets(cluster: &mut Cluster, secrets: &[&str]) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_latest_state_needs_no_secret_from_before_its_backup() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let target = directory.path().join("target").display().to_string();
+    let mut cluster = Cluster::start(one_secure_node().line(ENABLED_AT_START)).await?;
+    let file = cluster.secured().context("no secret")?.file;
+    let secret = file.display().to_string();
+    let archive = ["--cluster-secret", &secret, "backup", "archive", &target, "--interval", "200ms"];
+    let back_up_and_archive = async |cluster: &Cluster, key: &'static str| {
+        run(cluster, &format!("backup create {target}"), 0).await?;
+        let written = cluster.client().await?.put(key, "paid").await?;
+        let mut archiver = start(&cluster.endpoints(), &archive)?;
+        let row = wait::until("the archive to have the write", TIMEOUT, async || {
+            sleep(POLL_INTERVAL).await;
+            let listed: Value =
+                serde_json::from_str(&run(cluster, &format!("backup list {target} -o json"), 0).await?)?;
+            let row = listed.pointer("/clusters/0/restorable/0").cloned();
+            row.filter(|row| row["until_ms"].as_u64() >= Some(written.millis())).with_context(|| listed.to_string())
+        })
+        .await?;
+        archiver.kill().await?;
+        anyhow::Ok(row)
+    };
+    run(&cluster, "keyspace update default --retention 1h", 0).await?;
+    back_up_and_archive(&cluster, "first").await?;
+    let old = fs::read_to_string(&file)?;
+    let new = ClusterSecret::generate()?.reveal();
+    use_secrets(&mut cluster, &[&new, &old]).await?;
+    use_secrets(&mut cluster, &[&new]).await?;
+    let row = back_up_and_archive(&cluster, "second").await?;
+
+    let verified = run(&cluster, &format!("backup verify {target} --keys {secret}"), 0).await?;
+    ensure!(verified.contains("intact with its archive"), "{verified}");
+    let needed = row.pointer("/periods/0/restore_needs/backup_keys").and_then(Value::as_array);
+    ensure!(needed.map(Vec::len) == Some(2), "the times since the first backup need both secrets: {row}");
+    cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,22 +1,24 @@
 //! `kvctl backup delete` and `prune`: delete one backup, or all that are older than a recovery window.
 //!
-//! Invariants: a deletion names every incremental backup that it makes unusable.
+//! Invariants: a deletion names every incremental backup that it makes unusable, and every archived period.
 //!
 //! Not here: choosing the backups to prune (kv-backup's `prune`).
 
 use std::time::Duration;
 
+use kv_backup::coverage::{LostTimes, lost_without};
 use kv_backup::listing::{self, Listed, restorable};
 use kv_backup::manifest::Manifest;
 use kv_backup::prune::{preview, prune};
 use kv_proto::timestamp::{self, Timestamp};
 use kv_view::human;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::commands::backup::target::{TargetArg, failed};
 use crate::context::Context;
 use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
+use crate::io::values;
 
 /// Arguments of `backup delete`.
 #[derive(Clone, Debug, clap::Args)]
@@ -56,14 +58,22 @@ impl Context {
             let count = human::count(dependents.len(), "incremental backup");
             format!("{count} cannot be restored without backup {id} ({})", dependents.join(", "))
         });
+        // An unreadable archive must not keep a backup from being deleted.
+        let lost = lost_without(&target, finished(&listed).cloned().collect(), id).await;
+        let lost = lost
+            .inspect_err(|error| self.output.alert(&format!("warning: the restorable times are unknown: {error}")))
+            .ok();
+        let losses: Vec<String> = loss.into_iter().chain(lost.iter().flatten().map(describe)).collect();
+        let loss = (!losses.is_empty()).then(|| losses.join("; "));
         if !yes {
             let warning = loss.as_ref().map(|loss| format!("Warning: {loss}. ")).unwrap_or_default();
             let question = format!("{warning}Delete backup {id}? Type yes:");
             self.confirm_that(&question, loss.as_deref().unwrap_or("this deletes data"), "nothing was deleted").await?;
         }
         listing::delete(&target, id).await.map_err(failed)?;
-        self.output
-            .show(json!({ "deleted": id, "unrestorable": dependents }), |_| format!("backup {id} is deleted"))?;
+        let lost: Option<Vec<Value>> = lost.map(|lost| lost.iter().map(lost_json).collect());
+        let json = json!({ "deleted": id, "unrestorable": dependents, "lost_times": lost });
+        self.output.show(json, |_| format!("backup {id} is deleted"))?;
         if let Some(loss) = loss {
             self.output.alert(&format!("warning: {loss}: make a new backup"));
         }
@@ -92,6 +102,15 @@ impl Context {
         })?;
         Ok(Exit::Ok)
     }
+}
+
+fn describe(LostTimes { name, range }: &LostTimes) -> String {
+    let (from, until) = (human::datetime(range.from_ms), human::datetime(range.until_ms));
+    format!("keyspace {} cannot be restored to times from {from} to {until} without it", values::show(name.as_bytes()))
+}
+
+fn lost_json(LostTimes { name, range }: &LostTimes) -> Value {
+    json!({ "keyspace": name, "from_ms": range.from_ms, "until_ms": range.until_ms })
 }
 
 /// Returns the other backups that can be restored now, but not without backup `id`.

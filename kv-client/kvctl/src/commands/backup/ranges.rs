@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 
-use kv_backup::coverage::{self, KeyspaceCoverage};
+use kv_backup::coverage::{self, KeyspaceCoverage, RestorablePeriod};
 use kv_backup::error::Result;
 use kv_backup::manifest::Manifest;
 use kv_backup::target::Target;
+use kv_view::encryption::backup_key;
 use kv_view::human;
 use kv_view::schedules::restore_command;
 use serde_json::{Value, json};
@@ -38,6 +39,34 @@ fn state(keyspace: &KeyspaceCoverage) -> (&'static str, Tone) {
 fn precedes(backup: &Manifest, keyspace: &KeyspaceCoverage) -> bool {
     backup.keyspaces.contains_key(&keyspace.name)
         && keyspace.range.is_some_and(|range| backup.timestamp().millis() < range.from_ms)
+}
+
+fn period_json(keyspace: &KeyspaceCoverage, period: &RestorablePeriod) -> Value {
+    json!({
+        "from_ms": period.range.from_ms,
+        "until_ms": period.range.until_ms,
+        "ends_in_gap": period.ends_in_gap,
+        "restore_needs": {
+            "backup_keys": period.backup_key_ids.iter().copied().map(backup_key).collect::<Vec<_>>(),
+            "tenants": Vec::from_iter(&keyspace.tenant),
+        },
+    })
+}
+
+/// Describes the last gap after an archived period, or after the last backup. Backups from before the archive began have
+/// no gaps between them.
+fn gap(keyspace: &KeyspaceCoverage) -> Option<String> {
+    let name = values::show(keyspace.name.as_bytes());
+    let last = keyspace.periods.last()?;
+    if last.ends_in_gap {
+        let since = human::datetime(last.range.until_ms);
+        return Some(format!("The archive of {name} has a gap after {since}. Make a backup to restore later times."));
+    }
+    let pairs = keyspace.periods.iter().zip(keyspace.periods.iter().skip(1));
+    let mut gaps = pairs.filter(|(before, _)| before.ends_in_gap && before.range.until_ms > before.range.from_ms);
+    let (before, after) = gaps.next_back()?;
+    let (since, until) = (human::datetime(before.range.until_ms), human::datetime(after.range.from_ms));
+    Some(format!("The archive of {name} has a gap from {since} to {until}."))
 }
 
 impl ClusterRanges {
@@ -79,6 +108,7 @@ impl ClusterRanges {
                 "from_ms": keyspace.range.map(|range| range.from_ms),
                 "until_ms": keyspace.range.map(|range| range.until_ms),
                 "state": state(keyspace).0,
+                "periods": keyspace.periods.iter().map(|period| period_json(keyspace, period)).collect::<Vec<_>>(),
             })
         });
         json!({
@@ -116,8 +146,9 @@ impl ClusterRanges {
         } else {
             ""
         };
+        let gaps: String = self.keyspaces.iter().filter_map(gap).flat_map(|gap| ["\n\n".to_owned(), gap]).collect();
         format!(
-            "{}{earlier}\n\nTo restore the latest state of cluster {cluster_id}:\n  {restore_command}",
+            "{}{gaps}{earlier}\n\nTo restore the latest state of cluster {cluster_id}:\n  {restore_command}",
             grid.render(style)
         )
     }

@@ -1,0 +1,84 @@
+//! A seeded property test of a whole target, and a count of the requests that a large archive takes.
+//!
+//! A model of a cluster feeds the real segment writer, and real backup files go into a target in memory. The real
+//! `list`, restore, `delete` and `prune` are then compared with the model. Only the watch and the final writes to a
+//! cluster are not the product's.
+
+mod scale;
+mod checks;
+mod archivers;
+mod model;
+
+use rand::RngExt as _;
+
+use self::archivers::{Archiver, prune_as_0_1_1};
+use self::checks::Counts;
+use self::model::{Fixture, World};
+
+const STEPS: usize = 220;
+
+/// Which releases write and prune a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Builds {
+    Current,
+    /// Each archiver process is of either release.
+    Mixed,
+    /// Release 0.1.1 also prunes, which leaves gaps.
+    MixedWithOldPruning,
+}
+
+async fn run(seed: u64, builds: Builds, counts: &mut Counts) {
+    let fixture = Fixture::new();
+    let mut world = World::new(&fixture, seed);
+    world.has_old_writers = builds != Builds::Current;
+    let mut archivers = [Archiver::default(), Archiver::default()];
+    // Idle keyspaces and busy ones have different files.
+    let writes = world.rng.random_range(2..40);
+    for _ in 0..STEPS {
+        for archiver in &mut archivers {
+            archiver.step(&mut world).await;
+            if world.rng.random_range(0..50) < writes {
+                world.write();
+            }
+        }
+        match world.rng.random_range(0..200) {
+            0..8 => world.begin_backup().await,
+            8..40 => world.finish_backup().await,
+            40..42 => world.rotate_secret(),
+            42..44 => world.compact(),
+            44 => world.recreate_keyspace().await,
+            45..47 => checks::delete_a_backup(&mut world, counts).await,
+            47..51 => checks::prune(&mut world, counts).await,
+            51..54 if builds == Builds::MixedWithOldPruning => prune_as_0_1_1(&mut world).await,
+            54..56 => checks::restore_listed_times(&mut world, counts).await,
+            _ => {}
+        }
+    }
+    checks::restore_listed_times(&mut world, counts).await;
+}
+
+async fn run_many(builds: Builds) {
+    let mut counts = Counts::default();
+    for number in 0..kv_tier::choose(20, 600) {
+        let seed = kv_tier::seed().wrapping_add(number);
+        println!("TEST_SEED={seed} begins with this history");
+        run(seed, builds, &mut counts).await;
+    }
+    println!("{counts:?}");
+    assert!(counts.restores_from_archive > 0 && counts.pruned_files > 0 && counts.gaps > 0, "{counts:?}");
+}
+
+#[tokio::test]
+async fn every_listed_time_is_restored_exactly_and_pruning_keeps_only_needed_files() {
+    run_many(Builds::Current).await;
+}
+
+#[tokio::test]
+async fn archivers_of_two_releases_share_a_target() {
+    run_many(Builds::Mixed).await;
+}
+
+#[tokio::test]
+async fn a_target_that_an_earlier_release_has_pruned_is_restored_exactly_or_with_a_warning() {
+    run_many(Builds::MixedWithOldPruning).await;
+}
