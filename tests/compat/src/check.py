@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 import apply
+import archives
 import chart
 import client
 import cookbook
@@ -31,6 +32,7 @@ PARTS: dict[str, Callable[[Version], Iterator[Finding]]] = {
     "keys": keys.check,
     "etcd": etcd_data.check,
     "storage": storage.check,
+    "archives": archives.check,
     "apply": apply.check,
     "chart": chart.check,
     "outage": partial(scenario.check, "outage"),

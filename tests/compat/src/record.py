@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 
 import apply
+import archives
 import chart
 import cookbook
 import data
@@ -29,6 +30,7 @@ PARTS: dict[str, Callable[[Version, Path], None]] = {
     "features": features.record,
     "etcd": etcd_data.record,
     "storage": storage.record,
+    "archives": archives.record,
     "apply": apply.record,
     "chart": chart.record,
     "cookbook": cookbook.record,
