@@ -49,6 +49,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .extern_path(".kv.v1.EtcdCall", "crate::pb::etcd::shard::Call")
         .extern_path(".kv.v1.EtcdReply", "crate::pb::etcd::shard::Reply")
         .boxed(".kv.v1.BatchWriteResponse.bound_violation")
+        .boxed(".kv.v1.Condition.expected.no_other_heads")
         .boxed(".kv.v1.ParticipateResponse.refused_add")
         .boxed(".kv.v1.EtcdRequest.call")
         .boxed(".kv.v1.EtcdResponse.reply")

@@ -167,6 +167,10 @@ pub const LEASE_GUARDS: u32 = 28;
 /// A renewal pins every snapshot that is still readable, even if only the retention has kept it.
 pub const RETAINED_SNAPSHOT_PINS: u32 = 29;
 
+/// A Redis round may commit on the conditions that an absent key was not written, that the database has no other keys,
+/// and that its job batches have not expired.
+pub const REDIS_FENCES: u32 = 29;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -186,7 +190,7 @@ const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST && ENCRYPTION_
 const _: () = assert!(KEPT_TENANT_KEYS <= NEWEST && LIVE_LIMITS <= NEWEST);
 const _: () = assert!(CALLER_RATE_LIMITS <= NEWEST && ALERT_WEBHOOK <= NEWEST && BOUNDED_ENTRIES <= NEWEST);
 const _: () = assert!(AUDIT_TRAILS <= NEWEST && NAMED_ATTEMPTS <= NEWEST && LEASE_GUARDS <= NEWEST);
-const _: () = assert!(RETAINED_SNAPSHOT_PINS <= NEWEST);
+const _: () = assert!(RETAINED_SNAPSHOT_PINS <= NEWEST && REDIS_FENCES <= NEWEST);
 const _: () = assert!(HISTORY <= NEWEST && QUERY_STATS <= NEWEST && TRANSIENT_REDIS_REFUSALS <= NEWEST);
 const _: () = assert!(BLOB_FILES <= NEWEST && RANGE_TOMBSTONES <= NEWEST && INGESTION <= NEWEST && PATCHES <= NEWEST);
 const _: () = assert!(REDIS_KEYSPACES <= NEWEST && SNAPSHOT_RELEASE <= NEWEST && MERGED_CHANGE_BUFFERS <= NEWEST);

@@ -13,6 +13,7 @@ mod reply;
 mod lifetime;
 mod sums;
 mod etcd;
+mod condition;
 
 use std::fmt;
 
@@ -22,6 +23,7 @@ use kv_proto::ids::{ClientId, LeaseId, Sequence};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 
+pub use self::condition::{Condition, Expected, FINGERPRINT_BYTES, encrypted_fingerprint};
 pub use self::etcd::{EarlierSizes, EtcdOperation, KeyRevisions};
 pub(crate) use self::form::{Class, Form};
 pub(crate) use self::lifetime::LEASED;
@@ -64,58 +66,6 @@ impl SessionTag {
     pub fn transaction(&self) -> TransactionId {
         TransactionId { client: self.client, sequence: self.sequence }
     }
-}
-
-/// The state that a condition requires of its key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
-pub enum Expected<'a> {
-    /// The key has exactly this value.
-    Value(&'a [u8]),
-    /// The key was last written at this commit timestamp.
-    WrittenAt(Timestamp),
-    /// The key exists (true) or is absent (false).
-    Exists(bool),
-    /// The range from the key to this bound contains only keys that other conditions name, which rules out phantoms.
-    /// The bound is like the end of a [`KeyRange`](kv_proto::key_range::KeyRange). Requires feature level
-    /// [`kv_proto::levels::TRANSACTIONS`].
-    NoOthers(&'a [u8]),
-    /// The key's encrypted value matches one of these concatenated fingerprints ([`encrypted_fingerprint`]). Requires
-    /// feature level [`kv_proto::levels::ACCESS`].
-    EncryptedAs(&'a [u8]),
-    /// The key is absent or is a lease of this user. It is checked before all other conditions, and fails with
-    /// [`Reply::NotOwner`]. Requires feature level [`kv_proto::levels::LEASE_OWNERS`].
-    OwnedBy {
-        /// The user's id.
-        user: u64,
-        /// Whether a key without an owner passes too.
-        or_unowned: bool,
-    },
-}
-
-/// The length of an encrypted value's fingerprint.
-pub const FINGERPRINT_BYTES: usize = 24;
-
-/// Returns the fingerprint that identifies an encrypted value, or `None` if the value is too short to be one.
-///
-/// It consists of the length (4 bytes, big endian), the first 4 bytes, which identify the encryption key, and the last
-/// 16, the authentication tag, which depends on that key and the whole plaintext.
-#[must_use]
-pub fn encrypted_fingerprint(value: &[u8]) -> Option<[u8; FINGERPRINT_BYTES]> {
-    let key = value.first_chunk::<4>()?;
-    let tag = value.last_chunk::<16>()?;
-    let length = u32::try_from(value.len()).ok()?.to_be_bytes();
-    let mut mark = [0; FINGERPRINT_BYTES];
-    mark.iter_mut().zip(length.iter().chain(key).chain(tag)).for_each(|(byte, from)| *byte = *from);
-    Some(mark)
-}
-
-/// One condition of a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
-pub struct Condition<'a> {
-    /// The encoded key, or the start key of a range condition.
-    pub key: &'a [u8],
-    /// The required state.
-    pub expected: Expected<'a>,
 }
 
 /// One change of a command.
@@ -378,7 +328,7 @@ impl<'a> Command<'a> {
     pub(crate) fn is_within(&self, range: &KeyRange) -> bool {
         let reaches = |before: &[u8]| range.end().is_empty() || (!before.is_empty() && before <= &range.end()[..]);
         self.conditions.iter().all(|condition| {
-            let ends_within = if let Expected::NoOthers(before) = condition.expected { reaches(before) } else { true };
+            let ends_within = condition.expected.range_end().is_none_or(reaches);
             range.contains(condition.key) && ends_within
         }) && self.operations.iter().all(|operation| operation.key().is_none_or(|key| range.contains(key)))
     }
@@ -399,6 +349,7 @@ pub struct EncodedCommand {
     patched_bytes: usize,
     class: Class,
     has_conditions: bool,
+    needs_absence_check: bool,
 }
 
 impl EncodedCommand {
@@ -412,6 +363,10 @@ impl EncodedCommand {
             patched_bytes: command.patched_bytes(),
             class: command.class(),
             has_conditions: !command.conditions.is_empty(),
+            needs_absence_check: command
+                .conditions
+                .iter()
+                .any(|one| matches!(one.expected, Expected::StillAbsent { .. })),
         }
     }
 
@@ -426,6 +381,12 @@ impl EncodedCommand {
 
     pub(crate) fn has_conditions(&self) -> bool {
         self.has_conditions
+    }
+
+    /// Returns whether the command has an [`Expected::StillAbsent`], which fails if the command is proposed before all
+    /// earlier ones are applied.
+    pub(crate) fn needs_absence_check(&self) -> bool {
+        self.needs_absence_check
     }
 
     /// Returns the number of conditions and operations, which approximates the number of keys.

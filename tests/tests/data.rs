@@ -7,6 +7,7 @@ mod cross_shard;
 mod expiry;
 mod phantoms;
 mod recreated_keyspaces;
+mod redis_atomicity;
 mod redis_pipelines;
 mod redis_values;
 mod retention;

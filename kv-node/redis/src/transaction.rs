@@ -28,6 +28,8 @@ pub(crate) struct Transaction {
     is_aborted: bool,
     /// The transaction cannot run as a single job in a shard queue.
     is_mixed: bool,
+    /// A queued FLUSHDB stands for FLUSHALL, which is right only while no other database exists.
+    flushes_all: bool,
     /// Versions by database and key.
     watched: BTreeMap<(u32, Bytes), u64>,
     bytes: usize,
@@ -105,7 +107,8 @@ impl Transaction {
             ("select", [_, number]) if is_other(number) => {
                 return Err(error("ERR a transaction cannot span databases"));
             }
-            ("flushall", [name, ..]) if session.shared.node.databases().iter().all(|other| *other == database) => {
+            ("flushall", [name, ..]) if is_only_database(session, database) => {
+                (self.flushes_all, self.is_mixed) = (true, true);
                 *name = "FLUSHDB".into();
                 command = crate::commands::find(&words)?;
             }
@@ -153,6 +156,9 @@ impl Transaction {
     pub(crate) async fn run(self, session: &Session) -> Result<Reply> {
         let queued = self.queued.clone().unwrap_or_default();
         let database = session.client.settings().database;
+        if self.flushes_all && !is_only_database(session, database) {
+            return Err(error("EXECABORT Transaction discarded because of: a transaction cannot span databases"));
+        }
         let job = self.into_job();
         let answer = if job.commands.is_empty() && job.watched.is_empty() {
             Reply::Array(Vec::new()).into()
@@ -192,6 +198,10 @@ impl Transaction {
         session.client.state.lock().is_caching_set = false;
         Ok(Reply::Array(replies))
     }
+}
+
+fn is_only_database(session: &Session, database: u32) -> bool {
+    session.shared.node.databases().iter().all(|other| *other == database)
 }
 
 fn weight(words: &[Bytes]) -> usize {

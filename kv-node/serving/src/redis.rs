@@ -43,7 +43,9 @@ use kv_node_base::refusals::{not_ready, refused};
 use kv_node_state::contention::redis_rounds::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN};
 use kv_node_state::node::NodeShared;
 use kv_proto::errors::{Outcome, ServiceError};
+use kv_raft::limits::Limit;
 use kv_redis::Frontend;
+use kv_values::round::JOB_BATCH_LIFETIME_MS;
 use kv_values::rows::keyspace;
 use kv_values::version::RedisVersion;
 
@@ -150,6 +152,11 @@ fn announced_version(shared: &NodeShared) -> RedisVersion {
     let text = set.map_or(&shared.config.redis_version, |setting| &setting.value);
     let chosen = Some(text).filter(|text| !text.is_empty()).and_then(|text| text.parse().ok());
     chosen.unwrap_or_else(|| RedisVersion::at_level(shared.host.context().level()))
+}
+
+/// Returns the Unix time in milliseconds after which a job batch that is named now must not commit.
+fn job_batch_expiry(shared: &NodeShared) -> u64 {
+    shared.clock.millis_or_wall() + Limit::TimeoutMultipleMs.of(JOB_BATCH_LIFETIME_MS)
 }
 
 fn check_size(bytes: usize, bytes_max: u64) -> Result<(), ServiceError> {

@@ -68,6 +68,7 @@ use kv_raft::transaction::Prepared;
 
 pub use self::commands::{Encoding, command};
 pub use self::page_patches::PageEncoding;
+pub use self::writes::{heads_range, no_other_heads, range_of};
 use crate::requests::convert::{
     condition, condition_bytes, entry_bytes, expiry, key_value, level_of, level_of_condition, put,
 };

@@ -11,6 +11,7 @@
 //!
 //! Not here: applying entries (`state_machine`); the Raft log (`log_store`).
 
+mod absences;
 mod base_level;
 mod blobs;
 mod cache_stats;

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 use tokio::sync::watch;
 
+use super::absences::Absences;
 use super::changes::buffer::ChangeBuffer;
 use super::changes::idle_periods::IdlePeriods;
 use super::changes::inherited::InheritedChanges;
@@ -176,6 +177,7 @@ pub(crate) struct LocalReplicaState {
     pub(crate) leased: Arc<LeaseIndex>,
     /// The locks of unresolved transactions.
     pub(crate) locks: Arc<Locks>,
+    pub(crate) absences: Absences,
     /// Applied changes that are not yet in RocksDB.
     pub(crate) write_buffer: WriteBuffer,
     /// Deletions of keys that were written to RocksDB since the replica was opened.
@@ -213,6 +215,7 @@ impl LocalReplicaState {
             expiries: Arc::default(),
             leased: Arc::default(),
             locks: Arc::default(),
+            absences: Absences::default(),
             write_buffer: WriteBuffer::default(),
             deletions: AtomicU64::new(0),
             bytes_per_copy: AtomicU64::new(0),
@@ -343,6 +346,13 @@ impl LocalReplicaState {
         if !before.areas.is_same(&areas) {
             self.replaced.lock().push(before);
         }
+    }
+
+    /// Like [`Self::publish`], after a snapshot or a change of the range, which change keys without naming them.
+    pub(crate) fn publish_new_contents(&self, progress: Arc<Progress>) {
+        let mut absences = self.absences.lock();
+        absences.forget_all();
+        self.publish(progress);
     }
 
     /// Takes the superseded progress values. Call it before a flush, and drop the result afterwards.

@@ -19,6 +19,7 @@ use rocksdb::{
     ColumnFamily, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
 
+use super::absences::AbsenceTable;
 use super::base_level::BaseLevel;
 use super::blobs::Separation;
 use super::changes::buffer::ChangeBufferBudget;
@@ -50,6 +51,7 @@ pub(crate) struct Store {
     options: DataOptions,
     failure: Failure,
     rows: RowCache,
+    absences: AbsenceTable,
     write_buffer: WriteBufferBudget,
     change_buffer_budget: Arc<ChangeBufferBudget>,
     levels: Levels,
@@ -113,6 +115,7 @@ impl Store {
             options: options.clone(),
             failure: Failure::default(),
             rows,
+            absences: AbsenceTable::default(),
             write_buffer,
             change_buffer_budget,
             levels,
@@ -274,6 +277,10 @@ impl Store {
     }
 
     /// Returns the memory budget of the change buffers.
+    pub(crate) fn absences(&self) -> &AbsenceTable {
+        &self.absences
+    }
+
     pub(crate) fn change_buffer_budget(&self) -> &Arc<ChangeBufferBudget> {
         &self.change_buffer_budget
     }

@@ -176,6 +176,11 @@ pub(crate) struct ChunkWrites {
 }
 
 impl ChunkWrites {
+    /// Returns the encoded keys that get a value.
+    pub(crate) fn put_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.latest.iter().filter(|row| row.row().is_some()).filter_map(|row| row.key().get(keys::ID_BYTES..))
+    }
+
     /// Records a written key if it is a lease or attached to one.
     pub(crate) fn note_leased(&mut self, key: &[u8], ends: Lifetime) {
         if ends.marked() == Some(LEASED) {

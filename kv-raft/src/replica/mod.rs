@@ -22,6 +22,7 @@ pub(crate) mod orphan_logs;
 
 mod proposals;
 mod proposal_queue;
+mod absences;
 mod entry;
 
 mod completions;

@@ -189,7 +189,12 @@ impl Queue {
     fn may_propose(&self, others: usize) -> bool {
         let may_pipeline =
             || others < self.pipeline.depth() && self.in_flight_bytes >= LARGE_BYTES && !self.is_next_a_retry();
-        !self.paused && (others == 0 || may_pipeline())
+        !self.paused && (others == 0 || may_pipeline() && !self.must_next_be_first())
+    }
+
+    /// Returns whether all earlier commands must be applied before the next is proposed (`absences`).
+    fn must_next_be_first(&self) -> bool {
+        self.waiting.front().is_some_and(|next| next.command.needs_absence_check())
     }
 
     /// Returns whether the next command repeats one in flight. It must wait for that command's reply.
@@ -283,6 +288,9 @@ impl Queue {
             if taken.first().is_some_and(is_apart) || self.is_next_a_retry() {
                 break;
             }
+            if self.must_next_be_first() && (!taken.is_empty() || self.in_flight_bytes > 0) {
+                break;
+            }
             let Some(next) = self.pop() else { break };
             if !next.caller.has_gone() {
                 bytes += next.command.expanded_bytes();
@@ -298,7 +306,7 @@ mod tests {
     use kv_proto::ids::{ClientId, Sequence};
 
     use super::*;
-    use crate::command::{Command, EtcdOperation, Operation, SessionTag};
+    use crate::command::{Command, Condition, EtcdOperation, Expected, Operation, SessionTag};
     use crate::replica::ProposeResults;
 
     fn waiting(bytes: usize, caller: Caller) -> QueuedCommand {
@@ -319,6 +327,22 @@ mod tests {
             queue.push(queued);
         }
         assert_eq!([(); 3].map(|()| queue.take().0.len()), [2, 1, 2]);
+    }
+
+    #[test]
+    fn a_command_with_an_absence_version_waits_until_all_earlier_ones_have_landed() {
+        let (mut queue, answers) = (Queue::default(), ProposeResults::default());
+        let expected = Expected::StillAbsent { version: 1, checked_at: None };
+        let conditions = vec![Condition { key: b"k", expected }];
+        let command = EncodedCommand::new(&Command { session: None, conditions, operations: Vec::new() });
+        queue.push(waiting(LARGE_BYTES, answers.caller(0, None)));
+        queue.push(QueuedCommand { command, ..waiting(0, answers.caller(0, None)) });
+        queue.push(waiting(10, answers.caller(0, None)));
+        assert!(queue.begin_another());
+        let (taken, large) = queue.next_entry().unwrap();
+        assert!(taken.len() == 1 && !queue.begin_another());
+        queue.land(large, None);
+        assert_eq!(queue.next_entry().unwrap().0.len(), 2, "later commands share its entry");
     }
 
     #[test]

@@ -362,7 +362,7 @@ impl Replica {
                         continue;
                     }
                     Some(Retry::Instead(command)) => commands.push(command),
-                    None => commands.push(waiting.command),
+                    None => commands.push(self.check_absences(waiting.command)),
                 }
                 callers.push(waiting.caller);
             }

@@ -150,6 +150,7 @@ fn prepare_digest(mut command: Command<'_>) -> Option<u64> {
         return None;
     };
     (*began, *latest, command.session) = (Timestamp(0), Timestamp(0), None);
+    command.conditions.iter_mut().for_each(|condition| *condition = condition.as_requested());
     Some(HASHER.hash_one(EncodedCommand::new(&command).as_bytes()))
 }
 

@@ -189,11 +189,12 @@ fn may_be_slow(command: &Command<'_>) -> bool {
                 | Operation::Etcd(EtcdOperation::Call { is_small: true, .. })
         )
     };
-    !command
-        .conditions
-        .iter()
-        .all(|condition| matches!(condition.expected, Expected::WrittenAt(_) | Expected::Exists(_)))
-        || !command.operations.iter().all(is_plain)
+    !command.conditions.iter().all(|condition| {
+        matches!(
+            condition.expected,
+            Expected::WrittenAt(_) | Expected::Exists(_) | Expected::StillAbsent { .. } | Expected::AbsentUntil(_)
+        )
+    }) || !command.operations.iter().all(is_plain)
 }
 
 impl Core {
@@ -353,7 +354,7 @@ impl Core {
         };
         let mut replies = chunk.apply_entries(&mut applier)?;
         let Applier { mut overlay, values, etcd, mut progress, effects, .. } = applier;
-        let Effects { mut changed, copies, followed, commits_staged, .. } = effects;
+        let Effects { mut changed, copies, followed, commits_staged, deleted_keys, .. } = effects;
         progress.pins = std::mem::take(overlay.pins_mut());
         progress.drop_obsolete_journals();
         changed.sessions = self.sessions.take_changed();
@@ -364,6 +365,8 @@ impl Core {
         let watch_position = progress.watch_position();
         let (revisions, mut deleted_ranges) = etcd.map(EtcdWriter::into_results).unwrap_or_default();
         let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends, commits_staged, revisions));
+        let absences = replica_state.absences.lock();
+        absences.forget(store.absences(), changed.put_keys().chain(deleted_keys));
         replica_state.raise_floor(progress.safepoint);
         let progress = if values.is_large() || !deleted_ranges.is_empty() {
             let ranges = &mut deleted_ranges;
@@ -374,6 +377,7 @@ impl Core {
             progress
         };
         replica_state.publish(progress);
+        drop(absences);
         add_deleted_keys(&mut replies, &deleted_ranges);
         if values.has_omitted() || !deleted_ranges.is_empty() {
             replica_state.change_buffer.restart(&replica_state.progress());

@@ -16,7 +16,7 @@ use super::history::HistoryWriter;
 use super::overlay::Overlay;
 use super::range_deletion::RangeDeletion;
 use super::{bounds, patches, steps};
-use crate::command::{Command, Reply};
+use crate::command::{Command, Operation, Reply};
 use crate::data_engine::{ChunkValues, ChunkWrites, Copies, DataError, LocalReplicaState, Progress, rows};
 use crate::transaction::{Step, is_staged};
 use crate::types::LogId;
@@ -40,7 +40,7 @@ pub(super) struct EntryPlace {
 
 /// What the commands of a chunk have done so far.
 #[derive(Default)]
-pub(super) struct Effects {
+pub(super) struct Effects<'a> {
     pub(super) changed: ChunkWrites,
     pub(super) copies: Copies,
     pub(super) written_bytes: usize,
@@ -48,6 +48,19 @@ pub(super) struct Effects {
     pub(super) followed: Option<Vec<(Timestamp, usize)>>,
     /// Whether a command has committed a part of a staged transaction.
     pub(super) commits_staged: bool,
+    /// The keys that applied commands delete, even if they were absent: that is all that a Redis round logs for a key
+    /// that it has created and deleted.
+    pub(super) deleted_keys: Vec<&'a [u8]>,
+}
+
+impl<'a> Effects<'a> {
+    fn note_deletions(&mut self, command: &Command<'a>, reply: &Reply) {
+        if matches!(reply, Reply::Written { .. }) {
+            let deleted =
+                |operation: &Operation<'a>| if let Operation::Delete { key } = *operation { Some(key) } else { None };
+            self.deleted_keys.extend(command.operations.iter().filter_map(deleted));
+        }
+    }
 }
 
 /// The state of a chunk while it is applied.
@@ -62,7 +75,7 @@ pub(super) struct Applier<'a, 's> {
     pub(super) history: HistoryWriter<'s>,
     pub(super) etcd: Option<EtcdWriter<'a>>,
     pub(super) progress: Progress,
-    pub(super) effects: Effects,
+    pub(super) effects: Effects<'a>,
 }
 
 impl<'a> Applier<'a, '_> {
@@ -84,7 +97,7 @@ impl<'a> Applier<'a, '_> {
                 continue;
             }
             let commit = entry.stamp.max(self.progress.last_commit.next());
-            self.overlay.begin(commit);
+            self.overlay.begin(self.progress.last_commit, commit);
             if let Some(limit) = entry.rewrite_mib_max
                 && bounds::ends_before(&self.overlay, commit, command, value_bytes, limit)?
             {
@@ -179,7 +192,9 @@ impl<'a> Applier<'a, '_> {
     /// timestamp, which may be earlier than the command's.
     fn evaluate(&mut self, command: &Command<'a>, commit: Timestamp) -> Result<(Decision<'a>, Timestamp), DataError> {
         let Some(finish) = self.overlay.transactions().finished_by(command) else {
-            return Ok((decide(&self.overlay, commit, command)?, commit));
+            let decision = decide(&self.overlay, commit, command)?;
+            self.effects.note_deletions(command, &decision.reply);
+            return Ok((decision, commit));
         };
         let at = finish.commit;
         let part = Command::decode(self.arena.alloc(finish.part.clone()))
@@ -187,7 +202,9 @@ impl<'a> Applier<'a, '_> {
         if let Some(Step::Prepare { participants, .. }) = part.step() {
             self.effects.commits_staged |= at.is_some() && is_staged(participants);
         }
-        Ok((steps::finish(&self.overlay, &finish, &part)?, at.map_or(commit, |commit| commit.at)))
+        let decision = steps::finish(&self.overlay, &finish, &part)?;
+        self.effects.note_deletions(&part, &decision.reply);
+        Ok((decision, at.map_or(commit, |commit| commit.at)))
     }
 }
 

@@ -18,7 +18,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv_proto::ids::{LeaseId, ShardId};
 use kv_proto::key_range::KeyRange;
+use kv_proto::keys::{SLOT_PREFIX_BYTES, prefix_end};
 use kv_proto::limits::EXPIRES_MS_MAX;
+use kv_proto::redis_rows::{HEADS_END, head_key, user_key};
 use kv_proto::timestamp::Timestamp;
 
 use super::session::{Admission, Outcome, Sessions, StoredReply};
@@ -32,6 +34,10 @@ use crate::command::{
 use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{Access, RowValue, TransactionRecord};
 use crate::transaction::TransactionId;
+
+/// After this many rows that are not heads, a search for heads seeks to the next slot, because a slot may hold gibibytes
+/// of pages after its heads.
+const IGNORED_ROWS_MAX: usize = 64;
 
 /// The stored version of a key.
 pub(crate) struct Version<'a> {
@@ -56,6 +62,8 @@ pub(crate) trait View {
     fn transactions(&self) -> &Transactions;
     /// Returns the shard's id.
     fn shard(&self) -> ShardId;
+    /// Returns the commit timestamp of the previous command.
+    fn last_commit(&self) -> Timestamp;
     /// Whether overwritten versions are kept.
     fn keeps_history(&self) -> bool;
 }
@@ -228,9 +236,10 @@ pub(super) fn refusal<V: View>(
 ) -> Result<Option<Reply>, V::Error> {
     let mut named = None;
     for (condition, position) in conditions.iter().zip(0..) {
-        if let Expected::NoOthers(before) = condition.expected {
+        if let Some(before) = condition.expected.range_end() {
             let named = named.get_or_insert_with(|| named_keys(conditions));
-            if has_others(view, at, condition.key, before, named)? {
+            let only_heads = matches!(condition.expected, Expected::NoOtherHeads(_));
+            if has_others(view, at, (condition.key, before), only_heads, named)? {
                 return Ok(Some(Reply::Refused { condition: position, current: None }));
             }
         } else if !holds(view, at, condition)? {
@@ -316,8 +325,10 @@ pub(super) fn holds<V: View>(view: &V, at: Timestamp, condition: &Condition<'_>)
         }),
         Expected::WrittenAt(commit) => stamp()?.map(|stamp| stamp.commit) == Some(commit),
         Expected::Exists(exists) => stamp()?.is_some() == exists,
+        Expected::StillAbsent { checked_at, .. } => checked_at == Some(view.last_commit()) && stamp()?.is_none(),
+        Expected::AbsentUntil(latest) => at <= latest && stamp()?.is_none(),
         // Range conditions are checked by `has_others`.
-        Expected::NoOthers(_) => false,
+        Expected::NoOthers(_) | Expected::NoOtherHeads(_) => false,
         // Checked by `denial`.
         Expected::OwnedBy { .. } => true,
     })
@@ -325,27 +336,42 @@ pub(super) fn holds<V: View>(view: &V, at: Timestamp, condition: &Condition<'_>)
 
 /// Returns the keys of the client's single-key conditions.
 fn named_keys<'a>(conditions: &[Condition<'a>]) -> BTreeSet<&'a [u8]> {
-    let is_of_key =
-        |condition: &&Condition<'_>| !matches!(condition.expected, Expected::NoOthers(_) | Expected::OwnedBy { .. });
+    let is_of_key = |condition: &&Condition<'_>| {
+        condition.expected.range_end().is_none() && !matches!(condition.expected, Expected::OwnedBy { .. })
+    };
     conditions.iter().filter(is_of_key).map(|condition| condition.key).collect()
 }
 
-/// Returns whether the range contains a live key that is not in `named`.
+/// Returns whether the range contains a live key that is not in `named`. With `only_heads`, the other rows of a Redis
+/// database do not count.
 fn has_others<V: View>(
     view: &V,
     at: Timestamp,
-    start: &[u8],
-    before: &[u8],
+    (start, before): (&[u8], &[u8]),
+    only_heads: bool,
     named: &BTreeSet<&[u8]>,
 ) -> Result<bool, V::Error> {
     let copy = Bytes::copy_from_slice;
-    let Some(range) = KeyRange::new(copy(start), copy(before)) else { return Ok(false) };
+    let mut from = Some(copy(start));
     let mut found = false;
-    view.walk(&range, &mut |key, stamp| {
-        found = stamp.is_alive(at) && !named.contains(key);
-        found
-    })?;
+    while let Some(range) = from.take().and_then(|from| KeyRange::new(from, copy(before))) {
+        let mut ignored = 0;
+        view.walk(&range, &mut |key, stamp| {
+            match key.split_at_checked(SLOT_PREFIX_BYTES).filter(|(_, row)| only_heads && *row >= HEADS_END) {
+                Some((slot, _)) if ignored >= IGNORED_ROWS_MAX => from = prefix_end(slot),
+                Some(_) => ignored += 1,
+                None => found = stamp.is_alive(at) && !named.contains(key) && (!only_heads || is_head(key)),
+            }
+            found || from.is_some()
+        })?;
+    }
     Ok(found)
+}
+
+/// Returns whether an encoded key is the head of a Redis key. Other APIs can write rows among the heads that are not.
+fn is_head(key: &[u8]) -> bool {
+    let row = Bytes::copy_from_slice(key.get(SLOT_PREFIX_BYTES..).unwrap_or_default());
+    user_key(&row).is_some_and(|key| head_key(&key) == row)
 }
 
 /// Converts Unix milliseconds to a timestamp, capped at the latest supported expiry.

@@ -187,6 +187,11 @@ impl View for Loaded<'_> {
         self.shard.id
     }
 
+    /// The model does not keep it, so a condition that depends on it fails.
+    fn last_commit(&self) -> Timestamp {
+        Timestamp(u64::MAX)
+    }
+
     fn keeps_history(&self) -> bool {
         false
     }

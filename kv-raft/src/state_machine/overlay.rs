@@ -44,6 +44,8 @@ pub(crate) struct Overlay<'a, 's> {
     pins: PinnedSnapshots,
     /// Whether the current command keeps the versions that it replaces.
     keeps_history: bool,
+    /// The commit timestamp of the previous command.
+    last_commit: Timestamp,
     /// None if no command of the chunk reads.
     written: Option<Written<'a>>,
     /// Whether a later command may read the writes of the current one.
@@ -73,6 +75,7 @@ impl<'a, 's> Overlay<'a, 's> {
             transactions,
             pins,
             keeps_history,
+            last_commit: Timestamp(0),
             written: reads.then(Written::new),
             is_recording: true,
             preloaded: Vec::new(),
@@ -80,8 +83,9 @@ impl<'a, 's> Overlay<'a, 's> {
         }
     }
 
-    /// Prepares to evaluate a command at `commit`.
-    pub(crate) fn begin(&mut self, commit: Timestamp) {
+    /// Prepares to evaluate a command at `commit`, after one at `last_commit`.
+    pub(crate) fn begin(&mut self, last_commit: Timestamp, commit: Timestamp) {
+        self.last_commit = last_commit;
         self.keeps_history = self.replica_state.keeps_history(&self.pins, commit);
         self.preloaded.clear();
     }
@@ -350,6 +354,10 @@ impl View for Overlay<'_, '_> {
 
     fn shard(&self) -> ShardId {
         self.replica_state.shard
+    }
+
+    fn last_commit(&self) -> Timestamp {
+        self.last_commit
     }
 
     fn keeps_history(&self) -> bool {

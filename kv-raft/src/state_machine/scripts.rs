@@ -5,6 +5,8 @@
 //! - operations: `put.K=V`, `delete=K`, and `counter.K=V`, which refuses the increment if V is `none`;
 //! - adds: first `assume.K=V`, where V may be `absent`, then `add.K=SUM`, which refuses the batch if SUM is `none`;
 //! - conditions: `is.K=V`, `at.K=TIMESTAMP`, `exists=K`, `absent=K`, `alone.FROM=BEFORE`;
+//! - conditions of Redis rounds: `still_absent.K=TIMESTAMP`, where the timestamp may be `changed`, `absent_until.K=MILLIS`
+//!   and `heads.FROM=BEFORE`;
 //! - the session, `client=N seq=N low=N`, and the leader's timestamp, `time=MILLIS`;
 //! - expiry: `ttl=MILLIS` applies to later puts, `expire=K` sets it (or removes it without `ttl`), and
 //!   `collect.K=MILLIS` removes an expired key;
@@ -22,6 +24,7 @@
 //! attempt that expires then, and with `unnamed=PRIMARY/OTHER` that of a prepare without a name.
 
 mod retries;
+mod notation;
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -36,6 +39,7 @@ use kv_proto::ids::{ClientId, LeaseId, Sequence, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 
+use self::notation::{mark, parse_participants, parse_stamp, stamp, until};
 use super::decide::{Decision, Edit, Extension, Version, View, decide};
 use super::session::{Outcome, Sessions};
 use super::steps::finish;
@@ -45,7 +49,7 @@ use crate::command::{
 };
 use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{RowValue, TransactionRecord};
-use crate::transaction::{Attempt, Commit, Prepared, Step, encode_participants};
+use crate::transaction::{Attempt, Commit, Prepared, Step};
 
 #[derive(Default)]
 struct Model {
@@ -88,38 +92,13 @@ impl View for Model {
         ShardId(1)
     }
 
+    fn last_commit(&self) -> Timestamp {
+        self.last_commit
+    }
+
     fn keeps_history(&self) -> bool {
         self.keeps_history
     }
-}
-
-fn stamp(timestamp: Timestamp) -> String {
-    format!("{}.{}", timestamp.millis(), timestamp.0 & 0xffff)
-}
-
-/// Formats the timestamp of an entry in the expiry index.
-fn mark(expires: Timestamp) -> String {
-    if expires == LEASED { "its lease".to_owned() } else { stamp(expires) }
-}
-
-fn until(ends: Lifetime) -> String {
-    match ends {
-        Lifetime::Never => String::new(),
-        Lifetime::At(at) => format!(" until {}", stamp(at)),
-        Lifetime::Lease { until, owner: NO_OWNER } => format!(" unless renewed until {until}"),
-        Lifetime::Lease { until, owner } => format!(" of user {owner} unless renewed until {until}"),
-        Lifetime::With(lease) => format!(" as long as lease {lease}"),
-    }
-}
-
-fn parse_stamp(text: &str) -> Result<Timestamp, Box<dyn Error>> {
-    let (millis, counter) = text.split_once('.').ok_or("a timestamp is MILLIS.COUNTER")?;
-    Ok(Timestamp(Timestamp::from_millis(millis.parse()?).0 + counter.parse::<u64>()?))
-}
-
-fn parse_participants(text: &str) -> Result<Bytes, Box<dyn Error>> {
-    let shards: Result<Vec<_>, _> = text.split('/').map(|shard| shard.parse().map(ShardId)).collect();
-    Ok(encode_participants(&shards?))
 }
 
 impl Model {
@@ -192,6 +171,14 @@ impl Model {
                 "exists" => command.conditions.push(condition(Expected::Exists(true))),
                 "alone" => command.conditions.push(condition(Expected::NoOthers(value.as_bytes()))),
                 "absent" => command.conditions.push(condition(Expected::Exists(false))),
+                "still_absent" => {
+                    let checked_at = (value != "changed").then(|| parse_stamp(value)).transpose()?;
+                    command.conditions.push(condition(Expected::StillAbsent { version: 1, checked_at }));
+                }
+                "absent_until" => {
+                    command.conditions.push(condition(Expected::AbsentUntil(Timestamp::from_millis(value.parse()?))));
+                }
+                "heads" => command.conditions.push(condition(Expected::NoOtherHeads(value.as_bytes()))),
                 "shards" => participants = parse_participants(value)?,
                 "unnamed" => attempt = Some(Attempt::unnamed(&parse_participants(value)?)),
                 "attempt" => {
@@ -449,6 +436,11 @@ fn a_cross_shard_transaction_is_not_applied_until_all_participants_have_prepared
 #[test]
 fn no_step_of_one_attempt_counts_for_another() {
     run("attempts");
+}
+
+#[test]
+fn the_fences_of_a_redis_round_refuse_a_late_commit() {
+    run("redis_fences");
 }
 
 #[test]

@@ -166,7 +166,7 @@ impl Core {
         // Load the snapshot's locks before its data becomes readable.
         let mut transactions = load_transactions(&store, &replica_state, &progress)?;
         replica_state.key_index.load(&store, &progress)?;
-        replica_state.publish(Arc::new(progress));
+        replica_state.publish_new_contents(Arc::new(progress));
         replica_state.change_buffer.restart(&replica_state.progress());
         transactions.replace(self.transactions())?;
         self.set_transactions(transactions);

@@ -96,7 +96,7 @@ impl Core {
             child.change_buffer = Arc::new(replica_state.change_buffer.part(&child.progress()));
             engine.adopt(child);
         }
-        replica_state.publish(Arc::new(progress));
+        replica_state.publish_new_contents(Arc::new(progress));
         replica_state.change_buffer.ranged(store.change_buffer_budget(), &replica_state.progress(), taken);
         replica_state.expiries.came(Timestamp(0));
         replica_state.leased.forget();

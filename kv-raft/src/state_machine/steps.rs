@@ -14,7 +14,7 @@ use super::decide::{Decision, Edit, View, denial, operate, operate_as_of, refusa
 use super::session::{Admission, Outcome, StoredReply};
 use super::transactions::Finish;
 use super::{counter, leases};
-use crate::command::{Command, EncodedCommand, Operation, Reply, SessionTag};
+use crate::command::{Command, Condition, EncodedCommand, Operation, Reply, SessionTag};
 use crate::data_engine::TransactionRecord;
 use crate::transaction::{Attempt, Commit, PRIMARY_PART, Prepared, Step, decode_participants, is_staged};
 
@@ -85,8 +85,9 @@ fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
     };
     Command::decode(prepared).is_ok_and(|before| {
         let changes = before.operations.iter().filter(is_change);
+        let conditions = before.conditions.iter().copied().map(Condition::as_requested);
         participants(&before) == participants(command)
-            && before.conditions == command.conditions
+            && conditions.eq(command.conditions.iter().copied().map(Condition::as_requested))
             && changes.eq(command.operations.iter().filter(is_change))
             && counter::adds(&before)
                 .map(|(position, _)| position)

@@ -78,7 +78,7 @@ pub(crate) struct Database(Memory);
 impl Database {
     pub(crate) fn with_rows(edits: &[Edit]) -> Self {
         let database = Self::default();
-        database.0.commit(&Batch { conditions: Vec::new(), edits: edits.to_vec() });
+        database.0.commit(&Batch { edits: edits.to_vec(), ..Batch::default() });
         database
     }
 

@@ -313,7 +313,12 @@ fn read_options(mode: Mode) -> Option<pb::ReadOptions> {
         Mode::Stale { max_ms } => (pb::Consistency::Stale, max_ms, 0),
         Mode::Snapshot { at } => (pb::Consistency::Snapshot, 0, at),
     };
-    Some(pb::ReadOptions { consistency: consistency.into(), max_staleness_ms, snapshot_timestamp })
+    Some(pb::ReadOptions {
+        consistency: consistency.into(),
+        max_staleness_ms,
+        snapshot_timestamp,
+        tracks_absence: false,
+    })
 }
 
 fn versioned(entry: pb::KeyValue) -> Versioned {

@@ -3480,6 +3480,7 @@ type ParticipateRequest struct {
 	Pin             *SnapshotPin           `protobuf:"bytes,15,opt,name=pin,proto3" json:"pin,omitempty"`
 	AttemptDivision uint64                 `protobuf:"fixed64,16,opt,name=attempt_division,json=attemptDivision,proto3" json:"attempt_division,omitempty"`
 	AttemptExpires  uint64                 `protobuf:"varint,17,opt,name=attempt_expires,json=attemptExpires,proto3" json:"attempt_expires,omitempty"`
+	GuardedLeases   []uint64               `protobuf:"fixed64,18,rep,packed,name=guarded_leases,json=guardedLeases,proto3" json:"guarded_leases,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -3631,6 +3632,13 @@ func (x *ParticipateRequest) GetAttemptExpires() uint64 {
 		return x.AttemptExpires
 	}
 	return 0
+}
+
+func (x *ParticipateRequest) GetGuardedLeases() []uint64 {
+	if x != nil {
+		return x.GuardedLeases
+	}
+	return nil
 }
 
 type TakeSnapshotRequest struct {
@@ -4110,11 +4118,12 @@ func (x *ReleaseSnapshotRequest) GetKept() *KeptRange {
 }
 
 type GetResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Header        *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	Entry         *KeyValue              `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Header         *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Entry          *KeyValue              `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
+	AbsenceVersion uint64                 `protobuf:"varint,3,opt,name=absence_version,json=absenceVersion,proto3" json:"absence_version,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *GetResponse) Reset() {
@@ -4159,6 +4168,13 @@ func (x *GetResponse) GetEntry() *KeyValue {
 		return x.Entry
 	}
 	return nil
+}
+
+func (x *GetResponse) GetAbsenceVersion() uint64 {
+	if x != nil {
+		return x.AbsenceVersion
+	}
+	return 0
 }
 
 type PutResponse struct {
@@ -5830,6 +5846,7 @@ type ReadOptions struct {
 	Consistency       Consistency            `protobuf:"varint,1,opt,name=consistency,proto3,enum=example.kv.internal.Consistency" json:"consistency,omitempty"`
 	MaxStalenessMs    uint64                 `protobuf:"varint,2,opt,name=max_staleness_ms,json=maxStalenessMs,proto3" json:"max_staleness_ms,omitempty"`
 	SnapshotTimestamp uint64                 `protobuf:"varint,3,opt,name=snapshot_timestamp,json=snapshotTimestamp,proto3" json:"snapshot_timestamp,omitempty"`
+	TracksAbsence     bool                   `protobuf:"varint,4,opt,name=tracks_absence,json=tracksAbsence,proto3" json:"tracks_absence,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -5883,6 +5900,13 @@ func (x *ReadOptions) GetSnapshotTimestamp() uint64 {
 		return x.SnapshotTimestamp
 	}
 	return 0
+}
+
+func (x *ReadOptions) GetTracksAbsence() bool {
+	if x != nil {
+		return x.TracksAbsence
+	}
+	return false
 }
 
 type Expiry struct {
@@ -6009,6 +6033,9 @@ type Condition struct {
 	//	*Condition_Exists
 	//	*Condition_NoOthersBefore
 	//	*Condition_SealedAs
+	//	*Condition_AbsenceVersion
+	//	*Condition_AbsentUntilMs
+	//	*Condition_NoOtherHeads
 	Expected      isCondition_Expected `protobuf_oneof:"expected"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -6103,6 +6130,33 @@ func (x *Condition) GetSealedAs() []byte {
 	return nil
 }
 
+func (x *Condition) GetAbsenceVersion() uint64 {
+	if x != nil {
+		if x, ok := x.Expected.(*Condition_AbsenceVersion); ok {
+			return x.AbsenceVersion
+		}
+	}
+	return 0
+}
+
+func (x *Condition) GetAbsentUntilMs() uint64 {
+	if x != nil {
+		if x, ok := x.Expected.(*Condition_AbsentUntilMs); ok {
+			return x.AbsentUntilMs
+		}
+	}
+	return 0
+}
+
+func (x *Condition) GetNoOtherHeads() *KeptRange {
+	if x != nil {
+		if x, ok := x.Expected.(*Condition_NoOtherHeads); ok {
+			return x.NoOtherHeads
+		}
+	}
+	return nil
+}
+
 type isCondition_Expected interface {
 	isCondition_Expected()
 }
@@ -6127,6 +6181,18 @@ type Condition_SealedAs struct {
 	SealedAs []byte `protobuf:"bytes,6,opt,name=sealed_as,json=sealedAs,proto3,oneof"`
 }
 
+type Condition_AbsenceVersion struct {
+	AbsenceVersion uint64 `protobuf:"varint,7,opt,name=absence_version,json=absenceVersion,proto3,oneof"`
+}
+
+type Condition_AbsentUntilMs struct {
+	AbsentUntilMs uint64 `protobuf:"varint,8,opt,name=absent_until_ms,json=absentUntilMs,proto3,oneof"`
+}
+
+type Condition_NoOtherHeads struct {
+	NoOtherHeads *KeptRange `protobuf:"bytes,9,opt,name=no_other_heads,json=noOtherHeads,proto3,oneof"`
+}
+
 func (*Condition_Value) isCondition_Expected() {}
 
 func (*Condition_CommitTimestamp) isCondition_Expected() {}
@@ -6136,6 +6202,12 @@ func (*Condition_Exists) isCondition_Expected() {}
 func (*Condition_NoOthersBefore) isCondition_Expected() {}
 
 func (*Condition_SealedAs) isCondition_Expected() {}
+
+func (*Condition_AbsenceVersion) isCondition_Expected() {}
+
+func (*Condition_AbsentUntilMs) isCondition_Expected() {}
+
+func (*Condition_NoOtherHeads) isCondition_Expected() {}
 
 type WriteOperation struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -7292,7 +7364,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"count_only\x18\v \x01(\bR\tcountOnly\x12\"\n" +
 	"\n" +
 	"page_bytes\x18\f \x01(\rH\x00R\tpageBytes\x88\x01\x01B\r\n" +
-	"\v_page_bytes\"\x82\x06\n" +
+	"\v_page_bytes\"\xa9\x06\n" +
 	"\x12ParticipateRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x128\n" +
 	"\x04step\x18\x02 \x01(\x0e2$.example.kv.internal.TransactionStepR\x04step\x12\"\n" +
@@ -7315,7 +7387,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x05since\x18\x0e \x01(\x04R\x05since\x122\n" +
 	"\x03pin\x18\x0f \x01(\v2 .example.kv.internal.SnapshotPinR\x03pin\x12)\n" +
 	"\x10attempt_division\x18\x10 \x01(\x06R\x0fattemptDivision\x12'\n" +
-	"\x0fattempt_expires\x18\x11 \x01(\x04R\x0eattemptExpires\"\xb4\x01\n" +
+	"\x0fattempt_expires\x18\x11 \x01(\x04R\x0eattemptExpires\x12%\n" +
+	"\x0eguarded_leases\x18\x12 \x03(\x06R\rguardedLeases\"\xb4\x01\n" +
 	"\x13TakeSnapshotRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x17\n" +
 	"\akeep_ms\x18\x02 \x01(\x04R\x06keepMs\x12\x14\n" +
@@ -7354,10 +7427,11 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x06pin_id\x18\x02 \x01(\x06R\x05pinId\x12\x10\n" +
 	"\x03all\x18\x03 \x01(\bR\x03all\x12\x12\n" +
 	"\x04user\x18\x04 \x01(\x04R\x04user\x122\n" +
-	"\x04kept\x18\x05 \x01(\v2\x1e.example.kv.internal.KeptRangeR\x04kept\"\x7f\n" +
+	"\x04kept\x18\x05 \x01(\v2\x1e.example.kv.internal.KeptRangeR\x04kept\"\xa8\x01\n" +
 	"\vGetResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x123\n" +
-	"\x05entry\x18\x02 \x01(\v2\x1d.example.kv.internal.KeyValueR\x05entry\"u\n" +
+	"\x05entry\x18\x02 \x01(\v2\x1d.example.kv.internal.KeyValueR\x05entry\x12'\n" +
+	"\x0fabsence_version\x18\x03 \x01(\x04R\x0eabsenceVersion\"u\n" +
 	"\vPutResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x12)\n" +
 	"\x10commit_timestamp\x18\x02 \x01(\x04R\x0fcommitTimestamp\"\x92\x01\n" +
@@ -7483,24 +7557,28 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x14original_keyspace_id\x18\x04 \x01(\rR\x12originalKeyspaceId\x12&\n" +
 	"\x0fpaused_until_ms\x18\x05 \x01(\x04R\rpausedUntilMs\"%\n" +
 	"\bVoterSet\x12\x19\n" +
-	"\bnode_ids\x18\x01 \x03(\x04R\anodeIds\"\xaa\x01\n" +
+	"\bnode_ids\x18\x01 \x03(\x04R\anodeIds\"\xd1\x01\n" +
 	"\vReadOptions\x12B\n" +
 	"\vconsistency\x18\x01 \x01(\x0e2 .example.kv.internal.ConsistencyR\vconsistency\x12(\n" +
 	"\x10max_staleness_ms\x18\x02 \x01(\x04R\x0emaxStalenessMs\x12-\n" +
-	"\x12snapshot_timestamp\x18\x03 \x01(\x04R\x11snapshotTimestamp\"~\n" +
+	"\x12snapshot_timestamp\x18\x03 \x01(\x04R\x11snapshotTimestamp\x12%\n" +
+	"\x0etracks_absence\x18\x04 \x01(\bR\rtracksAbsence\"~\n" +
 	"\x06Expiry\x12\x1b\n" +
 	"\bafter_ms\x18\x01 \x01(\x04H\x00R\aafterMs\x12\x15\n" +
 	"\x05at_ms\x18\x02 \x01(\x04H\x00R\x04atMs\x12\x1b\n" +
 	"\blease_ms\x18\x03 \x01(\x04H\x00R\aleaseMs\x12\x1b\n" +
 	"\blease_id\x18\x04 \x01(\x04H\x00R\aleaseIdB\x06\n" +
-	"\x04when\"\xd3\x01\n" +
+	"\x04when\"\xf0\x02\n" +
 	"\tCondition\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x16\n" +
 	"\x05value\x18\x02 \x01(\fH\x00R\x05value\x12+\n" +
 	"\x10commit_timestamp\x18\x03 \x01(\x04H\x00R\x0fcommitTimestamp\x12\x18\n" +
 	"\x06exists\x18\x04 \x01(\bH\x00R\x06exists\x12*\n" +
 	"\x10no_others_before\x18\x05 \x01(\fH\x00R\x0enoOthersBefore\x12\x1d\n" +
-	"\tsealed_as\x18\x06 \x01(\fH\x00R\bsealedAsB\n" +
+	"\tsealed_as\x18\x06 \x01(\fH\x00R\bsealedAs\x12)\n" +
+	"\x0fabsence_version\x18\a \x01(\x04H\x00R\x0eabsenceVersion\x12(\n" +
+	"\x0fabsent_until_ms\x18\b \x01(\x04H\x00R\rabsentUntilMs\x12F\n" +
+	"\x0eno_other_heads\x18\t \x01(\v2\x1e.example.kv.internal.KeptRangeH\x00R\fnoOtherHeadsB\n" +
 	"\n" +
 	"\bexpected\"\x8b\x02\n" +
 	"\x0eWriteOperation\x125\n" +
@@ -7867,22 +7945,23 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	85,  // 131: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
 	7,   // 132: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
 	8,   // 133: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
-	89,  // 134: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
-	90,  // 135: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
-	91,  // 136: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
-	92,  // 137: example.kv.internal.WriteOperation.add:type_name -> example.kv.internal.AddOperation
-	83,  // 138: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
-	93,  // 139: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
-	88,  // 140: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
-	78,  // 141: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
-	93,  // 142: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
-	78,  // 143: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
-	78,  // 144: example.kv.internal.AddOperation.expiry:type_name -> example.kv.internal.Expiry
-	145, // [145:145] is the sub-list for method output_type
-	145, // [145:145] is the sub-list for method input_type
-	145, // [145:145] is the sub-list for extension type_name
-	145, // [145:145] is the sub-list for extension extendee
-	0,   // [0:145] is the sub-list for field type_name
+	81,  // 134: example.kv.internal.Condition.no_other_heads:type_name -> example.kv.internal.KeptRange
+	89,  // 135: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
+	90,  // 136: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
+	91,  // 137: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
+	92,  // 138: example.kv.internal.WriteOperation.add:type_name -> example.kv.internal.AddOperation
+	83,  // 139: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
+	93,  // 140: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
+	88,  // 141: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
+	78,  // 142: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
+	93,  // 143: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
+	78,  // 144: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
+	78,  // 145: example.kv.internal.AddOperation.expiry:type_name -> example.kv.internal.Expiry
+	146, // [146:146] is the sub-list for method output_type
+	146, // [146:146] is the sub-list for method input_type
+	146, // [146:146] is the sub-list for extension type_name
+	146, // [146:146] is the sub-list for extension extendee
+	0,   // [0:146] is the sub-list for field type_name
 }
 
 func init() { file_example_com_kv_internal_pb_messages_proto_init() }
@@ -7956,6 +8035,9 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*Condition_Exists)(nil),
 		(*Condition_NoOthersBefore)(nil),
 		(*Condition_SealedAs)(nil),
+		(*Condition_AbsenceVersion)(nil),
+		(*Condition_AbsentUntilMs)(nil),
+		(*Condition_NoOtherHeads)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[71].OneofWrappers = []any{
 		(*WriteOperation_Put)(nil),

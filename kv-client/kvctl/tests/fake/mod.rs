@@ -130,7 +130,9 @@ impl Fake {
             })
         };
         Ok(match call {
-            Call::Get(get) => Reply::Get(pb::GetResponse { header, entry: entry(&state, &get.key) }),
+            Call::Get(get) => {
+                Reply::Get(pb::GetResponse { header, entry: entry(&state, &get.key), absence_version: 0 })
+            }
             Call::Put(put) if put.key.is_empty() => return Err(ServiceError::invalid("key", "must not be empty")),
             Call::Put(put) => {
                 state.writes += 1;
@@ -151,9 +153,14 @@ impl Fake {
                         current.as_ref().is_some_and(|e| e.commit_timestamp == at)
                     }
                     Some(pb::condition::Expected::Exists(exists)) => current.is_some() == exists,
-                    Some(pb::condition::Expected::NoOthersBefore(_) | pb::condition::Expected::SealedAs(_)) | None => {
-                        false
-                    }
+                    Some(
+                        pb::condition::Expected::NoOthersBefore(_)
+                        | pb::condition::Expected::SealedAs(_)
+                        | pb::condition::Expected::AbsenceVersion(_)
+                        | pb::condition::Expected::AbsentUntilMs(_)
+                        | pb::condition::Expected::NoOtherHeads(_),
+                    )
+                    | None => false,
                 };
                 if let (true, Some(value)) = (succeeded, cas.new_value) {
                     state.data.insert(condition.key, (value, next, ttl_ms(cas.expiry)));

@@ -63,9 +63,11 @@ impl Store {
             encoded
         };
         let reply = match call {
-            Call::Get(request) => {
-                Reply::Get(pb::GetResponse { header: None, entry: self.get(&encode(&request.key), &request.key) })
-            }
+            Call::Get(request) => Reply::Get(pb::GetResponse {
+                header: None,
+                entry: self.get(&encode(&request.key), &request.key),
+                absence_version: 0,
+            }),
             Call::Put(request) => {
                 let commit_timestamp = self.tick();
                 self.entries.insert(encode(&request.key), (request.value, commit_timestamp, ttl_ms(request.expiry)));
@@ -285,7 +287,11 @@ impl Store {
             Expected::Value(value) => entry.is_some_and(|(held, ..)| held == value),
             Expected::CommitTimestamp(version) => entry.is_some_and(|(_, written, _)| written == version),
             Expected::Exists(exists) => entry.is_some() == *exists,
-            Expected::NoOthersBefore(_) | Expected::SealedAs(_) => unimplemented!("this fake knows no ranges"),
+            Expected::NoOthersBefore(_)
+            | Expected::SealedAs(_)
+            | Expected::AbsenceVersion(_)
+            | Expected::AbsentUntilMs(_)
+            | Expected::NoOtherHeads(_) => unimplemented!("this fake knows no ranges"),
         }
     }
 }

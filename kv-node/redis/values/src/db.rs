@@ -18,6 +18,7 @@ mod scan;
 mod script_clock;
 mod scripts;
 mod strings;
+mod watch;
 
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
@@ -63,6 +64,8 @@ pub struct Context {
     pub takes_one: bool,
     /// The cluster is below feature level [`kv_proto::levels::LARGE_REDIS`].
     pub uses_old_formats: bool,
+    /// The cluster is below feature level [`kv_proto::levels::REDIS_FENCES`].
+    pub lacks_fences: bool,
     /// The number of bytes that encryption adds to each row of this database.
     pub encryption_bytes: usize,
     /// How long responses are stored for retries. `None` stands for [`crate::round::REPLY_RETENTION_MS`].
@@ -113,6 +116,10 @@ pub struct Db {
     lent: Vec<usize>,
     /// Buffered writes to rows other than heads and pages.
     edits: Vec<Edit>,
+    /// The versions of the absence of keys that were watched in this round.
+    absences: BTreeMap<Bytes, watch::Absence>,
+    /// Set once a command depends on the database having no keys except `heads`.
+    complete_listing: Option<scan::CompleteListing>,
     /// A stored row was treated as missing because it has expired by this round's clock.
     saw_expired: bool,
     /// The running command may use more storage.
@@ -139,6 +146,8 @@ impl Db {
             head_indexes,
             lent,
             edits,
+            absences: BTreeMap::new(),
+            complete_listing: None,
             saw_expired: false,
             needs_storage: true,
             commands: 0,
@@ -274,14 +283,6 @@ impl Db {
         };
         let expires = head.expires;
         self.replace(to, value, expires)
-    }
-
-    /// Returns a key's version for WATCH: 0 if it does not exist, `None` if this round has changed it.
-    pub(crate) fn version(&mut self, key: &Bytes) -> Result<Option<u64>> {
-        let now = self.now();
-        let head = self.head(key)?;
-        let mark = head.expired_fields_mark(now)?;
-        Ok(head.read.filter(|_| !head.is_changed).map(|version| version ^ mark))
     }
 
     /// The cause of the [`CommandError::Torn`] that ended a job.

@@ -24,6 +24,10 @@ pub const KEYS_ACCESSED_MAX: usize = 1 << 20;
 /// The most keys that a job changes.
 pub const KEYS_CHANGED_MAX: usize = 1 << 17;
 
+/// The most absent keys that a transaction watches. A node keeps the versions of a few more than that, and a
+/// transaction with too many would be aborted every time.
+pub const WATCHED_ABSENT_KEYS_MAX: usize = 200_000;
+
 /// The most data that a job reads, creates or returns. It is all in memory at once, at a few times this size.
 pub const DATA_BYTES_MAX: usize = 256 << 20;
 

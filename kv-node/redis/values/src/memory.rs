@@ -1,6 +1,6 @@
 //! An in-memory Redis database, for testing commands and connections without a cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::errors::Result;
 use crate::round::{self, Context, JobBatch, JobResponse};
-use crate::rows::{Among, Batch, Edit, Position, Row, Rows};
+use crate::rows::{Among, Batch, Edit, Fence, Position, Row, Rows, user_key};
 use crate::sweep;
 
 /// An in-memory row store. Clones share the rows.
@@ -23,6 +23,23 @@ pub struct Memory(Arc<Mutex<State>>);
 struct State {
     rows: BTreeMap<Position, Row>,
     commits: u64,
+    /// The versions of absent rows that were asked for and have not been written since.
+    absences: BTreeMap<Bytes, u64>,
+    /// The time of the last round.
+    now: u64,
+}
+
+impl State {
+    fn holds(&self, fence: &Fence, batch: &Batch) -> bool {
+        match fence {
+            Fence::StillAbsent { key, version } => self.absences.get(key) == Some(version),
+            Fence::AbsentUntil { key, expires } => self.now <= *expires && !self.rows.contains_key(&position(key)),
+            Fence::NoOtherKeys => {
+                let named: BTreeSet<_> = batch.conditions.iter().map(|(key, _)| key).collect();
+                self.rows.keys().all(|(_, key)| user_key(key).is_none() || named.contains(key))
+            }
+        }
+    }
 }
 
 fn position(key: &Bytes) -> Position {
@@ -37,8 +54,12 @@ impl Memory {
         if batch.conditions.iter().any(|(key, expected)| version(key) != *expected) {
             return false;
         }
+        if !batch.fences.iter().all(|fence| state.holds(fence, batch)) {
+            return false;
+        }
         state.commits += 1;
         for Edit { key, value, expires } in batch.edits.iter().cloned() {
+            state.absences.remove(&key);
             match value {
                 Some(value) => state.rows.insert(position(&key), Row { value, version: state.commits, expires }),
                 None => state.rows.remove(&position(&key)),
@@ -49,6 +70,7 @@ impl Memory {
 
     /// Evaluates one round and commits it.
     pub fn round(&self, job_batches: &[JobBatch], context: &Context) -> Vec<Vec<Option<JobResponse>>> {
+        self.0.lock().now = context.now;
         self.0.lock().rows.retain(|_, row| row.expires.is_none_or(|at| at > context.now));
         loop {
             let Ok(round) = round::evaluate(job_batches, &self.rows(), context) else { continue };
@@ -101,6 +123,11 @@ pub fn job(lines: &[&str]) -> Job {
 impl Rows for Memory {
     fn get(&self, key: &Bytes) -> Result<Option<Row>> {
         Ok(self.0.lock().rows.get(&position(key)).cloned())
+    }
+
+    fn absence_versions(&self, keys: &[Bytes]) -> Result<Vec<u64>> {
+        let absences = &mut self.0.lock().absences;
+        Ok(keys.iter().map(|key| *absences.entry(key.clone()).or_insert_with(rand::random)).collect())
     }
 
     fn keys(

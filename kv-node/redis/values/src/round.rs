@@ -22,7 +22,9 @@ use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 use kv_proto::pb::redis::v1::{self as pb, Job, Publication, ScanCost, Wait};
 use kv_resp::Reply;
 
-pub use self::deduplication::{REPLY_RETENTION_MS, is_job_batch_name, job_batch_name};
+pub use self::deduplication::{
+    JOB_BATCH_LIFETIME_MS, REPLY_RETENTION_MS, is_job_batch_name, job_batch_name, publication_claim,
+};
 pub use self::reads::{CurrentRows, evaluate_reads};
 use crate::args::short_text;
 use crate::commands::{call, find};
@@ -62,6 +64,9 @@ pub struct JobBatch {
     pub name: Option<Bytes>,
     /// An earlier attempt may still be in flight. This attempt must claim the name even if it writes nothing else.
     pub is_repeat: bool,
+    /// For a named batch: the Unix time in milliseconds after which no attempt may commit. Its stored responses are
+    /// kept for longer, so an attempt that can commit always finds those of another.
+    pub expires: Option<u64>,
 }
 
 /// The result of an evaluated job.
@@ -329,8 +334,9 @@ fn attempt(
     }
     let mut flushed = db.flush();
     flushed.batch.conditions.extend(stored.conditions);
+    flushed.batch.fences.extend(stored.fences);
     flushed.batch.edits.extend(stored.edits);
-    let ahead = vec![Batch { conditions: Vec::new(), edits: flushed.unseen }];
+    let ahead = vec![Batch { edits: flushed.unseen, ..Batch::default() }];
     Ok(Attempt::Ended {
         taken,
         round: ExecutionRound { answers, ahead, batch: flushed.batch, saw_expired: flushed.saw_expired },
@@ -361,7 +367,7 @@ fn text(fault: CommandError) -> String {
 
 fn run(db: &mut Db, job: &Job) -> JobResult {
     db.begin_job(job.rights.clone());
-    let reply = match is_as_watched(db, job) {
+    let reply = match db.is_as_watched(&job.watched) {
         Err(fault) => {
             db.fail(fault);
             Reply::Null
@@ -392,15 +398,6 @@ fn call_in_transaction(db: &mut Db, words: &[Bytes]) -> Reply {
     reply
 }
 
-fn is_as_watched(db: &mut Db, job: &Job) -> Result<bool> {
-    for watched in &job.watched {
-        if db.version(&watched.key)? != Some(watched.version) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
 fn in_parts(edits: Vec<Edit>) -> Vec<Batch> {
     let mut parts = Vec::<Batch>::new();
     let mut bytes = 0;
@@ -410,7 +407,7 @@ fn in_parts(edits: Vec<Edit>) -> Vec<Batch> {
             Some(part) if bytes < AHEAD_BYTES && part.edits.len() < BATCH_OPERATIONS_MAX => part.edits.push(edit),
             Some(_) | None => {
                 bytes = edit.bytes();
-                parts.push(Batch { conditions: Vec::new(), edits: vec![edit] });
+                parts.push(Batch { edits: vec![edit], ..Batch::default() });
             }
         }
     }

@@ -96,6 +96,16 @@ pub trait Rows {
         keys.iter().map(|key| Ok(self.get(key)?.map(|row| row.version))).collect()
     }
 
+    /// Returns a version for each of these rows, which the caller has found missing. It changes whenever the row is
+    /// written, and may change at other times. A row that exists by now gets a number that is never returned again. 0
+    /// means that this source has no such versions.
+    fn absence_versions(&self, keys: &[Bytes]) -> Result<Vec<u64>> {
+        Ok(vec![0; keys.len()])
+    }
+
+    /// Hints that the round is about to depend on all keys of the database, so that other writers should wait.
+    fn reserve_all_keys(&self) {}
+
     /// Returns up to `most` keys, possibly none, and the position to continue from unless the scan is complete.
     fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)>;
 
@@ -130,16 +140,54 @@ impl Edit {
     }
 }
 
+/// A condition that the version of a stored row cannot express. Needs feature level [`kv_proto::levels::REDIS_FENCES`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Fence {
+    /// The row is absent, and has not been written since [`Rows::absence_versions`] returned this version.
+    StillAbsent {
+        /// The row's key.
+        key: Bytes,
+        /// The version of its absence.
+        version: u64,
+    },
+    /// The row is absent, and the batch commits in time.
+    AbsentUntil {
+        /// The row's key.
+        key: Bytes,
+        /// The latest commit, as Unix time in milliseconds.
+        expires: u64,
+    },
+    /// The database has no keys except those that the batch's conditions name.
+    NoOtherKeys,
+}
+
+impl Fence {
+    fn key_bytes(&self) -> usize {
+        match self {
+            Self::StillAbsent { key, .. } | Self::AbsentUntil { key, .. } => key.len(),
+            Self::NoOtherKeys => 0,
+        }
+    }
+}
+
 /// Edits that apply atomically if the rows that were read have not changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     /// Row keys with their expected versions. `None` requires the row to be absent.
     pub conditions: Vec<(Bytes, Option<u64>)>,
+    /// Further conditions.
+    pub fences: Vec<Fence>,
     /// The edits, in order.
     pub edits: Vec<Edit>,
 }
 
 impl Batch {
+    /// Returns whether only a commit can validate the batch's round.
+    #[must_use]
+    pub fn needs_commit(&self) -> bool {
+        !self.edits.is_empty() || self.fences.contains(&Fence::NoOtherKeys)
+    }
+
     /// Returns whether the batch fits one request.
     pub(crate) fn fits(&self) -> bool {
         self.fits_with(0)
@@ -154,7 +202,8 @@ impl Batch {
     fn fits_with(&self, extra_bytes: usize) -> bool {
         use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
         let conditions: usize = self.conditions.iter().map(|(key, _)| key.len()).sum();
-        self.conditions.len().max(self.edits.len()) <= BATCH_OPERATIONS_MAX
+        let conditions = conditions + self.fences.iter().map(Fence::key_bytes).sum::<usize>();
+        (self.conditions.len() + self.fences.len()).max(self.edits.len()) <= BATCH_OPERATIONS_MAX
             && extra_bytes + conditions + self.edits.iter().map(Edit::bytes).sum::<usize>() <= BATCH_BYTES_MAX
     }
 }

@@ -170,7 +170,11 @@ fn delete_pages(
 /// A batch that deletes rows if all of them still have these versions.
 fn deletion(rows: Vec<(Bytes, u64)>) -> Batch {
     let edits = rows.iter().map(|(key, _)| Edit::delete(key.clone())).collect();
-    Batch { conditions: rows.into_iter().map(|(key, version)| (key, Some(version))).collect(), edits }
+    Batch {
+        conditions: rows.into_iter().map(|(key, version)| (key, Some(version))).collect(),
+        edits,
+        ..Batch::default()
+    }
 }
 
 /// Writes a garbage row for each value that its key no longer references. Returns the `earlier` of the next search.
@@ -255,7 +259,7 @@ fn examine(
     let is_covered = rows.get(&garbage_key)?.is_some_and(|garbage| garbage.version >= newest.max(owner.version));
     if !is_covered && !awaits_head(newest, GRACE_MS) {
         let conditions = vec![(owner_key, Some(owner.version)), (head_key, stored.map(|head| head.version))];
-        commit(Batch { conditions, edits: vec![Edit::put(garbage_key, "")] })?;
+        commit(Batch { conditions, edits: vec![Edit::put(garbage_key, "")], ..Batch::default() })?;
     }
     Ok(found)
 }

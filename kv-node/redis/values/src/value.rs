@@ -192,6 +192,11 @@ impl Collection {
         self.main.is_empty() && self.kind != Kind::Stream
     }
 
+    /// Makes the collection count as changed, so that its key gets a new version.
+    pub(crate) fn touch(&mut self) {
+        self.is_summary_changed = true;
+    }
+
     /// Returns whether the collection has changed since the last call.
     pub(crate) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.is_summary_changed) | self.main.take_changed() | self.index.take_changed()

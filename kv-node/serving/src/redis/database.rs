@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use kv_client::latest::{LocalRetry, RetryPolicy, WriteSequencer};
 use kv_memory::{Class, Owner};
 use kv_node_base::refusals::refused;
@@ -32,7 +32,7 @@ use kv_proto::pb::v1::{self as pb, RequestHeader};
 use kv_proto::redis_rows::BlockingSetting;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::Replica;
-use kv_values::rows::{Among, Batch, Edit, Position, Row, keyspace};
+use kv_values::rows::{Among, Batch, Edit, Fence, Position, Row, keyspace};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::large_rounds::LargeRoundClaim;
@@ -221,6 +221,29 @@ impl Database {
         Ok(found.entry.map(|entry| Row { value: entry.value, version: entry.commit_timestamp, expires }))
     }
 
+    /// Returns the version of a row's absence from its shard's leader, or `None` if the row exists.
+    pub(super) async fn absence_version(&self, key: &Bytes) -> Result<Option<u64>, ServiceError> {
+        let read = Some(pb::ReadOptions { tracks_absence: true, ..Default::default() });
+        let Response::Get(found) =
+            self.call(Request::Get(pb::GetRequest { header: None, key: key.clone(), read })).await?
+        else {
+            return Err(mismatched());
+        };
+        Ok(Some(found.absence_version).filter(|version| *version != 0))
+    }
+
+    /// Briefly reserves the keys of every shard, including absent ones. The round must have had a conflict.
+    pub(super) async fn reserve_all_keys(&self) {
+        let shards = self.server.shared().view.load().shards_of(self.space.id);
+        let among = &(Bytes::new(), Bytes::new());
+        let reserve = |start: Bytes| async move {
+            let from = keys::slot_of(&start).zip(keys::decode(Layout::Hash, &start));
+            // A scan reserves the rest of its shard. A failure only makes another conflict more likely.
+            let _ = self.scan(among, from.as_ref(), 1).await;
+        };
+        join_all(shards.iter().map(|shard| reserve(shard.range.start().clone()))).await;
+    }
+
     /// Returns one page of keys, the position of the next, and the number of stored keys that were visited.
     pub(super) async fn scan(
         &self,
@@ -256,7 +279,16 @@ impl Database {
             key,
             expected: Some(version.map_or(Expected::Exists(false), Expected::CommitTimestamp)),
         };
-        let conditions = batch.conditions.into_iter().map(condition).collect();
+        let fences = batch.fences.into_iter().map(|fence| match fence {
+            Fence::StillAbsent { key, version } => {
+                pb::Condition { key, expected: Some(Expected::AbsenceVersion(version)) }
+            }
+            Fence::AbsentUntil { key, expires } => {
+                pb::Condition { key, expected: Some(Expected::AbsentUntilMs(expires)) }
+            }
+            Fence::NoOtherKeys => requests::no_other_heads(&keys::keyspace_range(self.space.id)),
+        });
+        let conditions = batch.conditions.into_iter().map(condition).chain(fences).collect();
         let operations = batch.edits.into_iter().map(operation).collect();
         if is_staged {
             let batch = pb::BatchWriteRequest { header: Some(self.header(self.until)), conditions, operations };

@@ -17,7 +17,7 @@ use kv_node_state::errors::no_time;
 use kv_node_state::node::NodeShared;
 use kv_node_state::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 use kv_proto::errors::ServiceError;
-use kv_proto::levels::LARGE_REDIS;
+use kv_proto::levels::{LARGE_REDIS, REDIS_FENCES};
 use kv_proto::pb::redis::v1::Publication;
 use kv_raft::limits::Limit;
 use kv_raft::replica::Replica;
@@ -129,6 +129,7 @@ impl Executor {
             notifications: notifications(self.shared()),
             redis_version: announced_version(self.shared()),
             uses_old_formats: self.shared().host.context().level() < LARGE_REDIS,
+            lacks_fences: self.shared().host.context().level() < REDIS_FENCES,
             encryption_bytes: if database.cipher.is_some() { ENCRYPTION_OVERHEAD_BYTES } else { 0 },
             reply_retention_ms: Some(Limit::TimeoutMultipleMs.of(REPLY_RETENTION_MS)),
             ..Context::default()

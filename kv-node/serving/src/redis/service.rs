@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt as _;
 use kv_memory::{Charge, Class, Owner};
 use kv_node_base::refusals::{not_ready, refused};
@@ -20,24 +21,28 @@ use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::redis::v1::redis_peer_service_server::{RedisPeerService, RedisPeerServiceServer};
 use kv_proto::pb::redis::v1::redis_service_server::{RedisService, RedisServiceServer};
 use kv_proto::pb::redis::v1::{
-    EvaluateRequest, EvaluateResponse, ExecuteRequest, ExecuteResponse, Job, RelayRequest, RelayResponse,
+    EvaluateRequest, EvaluateResponse, ExecuteRequest, ExecuteResponse, Job, Publication, RelayRequest, RelayResponse,
 };
 use kv_proto::pb::v1::{RequestHeader, WrongNode};
+use kv_raft::limits::Limit;
 use kv_redis::Frontend;
 use kv_redis::node::{QueueShard, ShardQueueId};
 use kv_resp::{Reply, error_code, is_temporary_error};
 use kv_values::commands::find;
 use kv_values::errors::CommandError;
 use kv_values::limits::{ENTRY_BYTES_MAX, LARGE_REQUEST_BYTES, REQUEST_BYTES_MAX};
-use kv_values::round::{JobBatch, JobResponse, job_batch_name, may_write, only_scans};
+use kv_values::round::{
+    JobBatch, JobResponse, REPLY_RETENTION_MS, job_batch_name, may_write, only_scans, publication_claim,
+};
 use kv_values::rows::DATABASES;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::large_messages::{self, LargeMessages};
 use super::submit::{job_bytes, slot_of};
-use super::{LARGE_JOB_TIMEOUT, LARGE_REQUESTS_FACTOR, Redis, check_size};
+use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, LARGE_REQUESTS_FACTOR, Redis, check_size, job_batch_expiry, unknown};
 use crate::requests::validate::{self, Violations};
 use crate::services::kv::client_address;
 
@@ -128,14 +133,18 @@ impl Api {
         let is_scan = only_scans(&job);
         let mut job_batch = JobBatch { jobs: vec![job], ..JobBatch::default() };
         let slot = slot_of(&job_batch);
-        if let Some(session) = header.and_then(|header| header.session).filter(|_| writes) {
+        let mut name = None;
+        if let Some(session) = header.and_then(|header| header.session) {
             // The idempotency key includes the user, so that one user cannot fetch another's stored responses.
             let user = match caller.permissions(shared.view.load().access(), now_ms)? {
                 CallerPermissions::Bound(principal) => principal.mask,
                 CallerPermissions::Free => Default::default(),
             };
-            let name = job_batch_name(slot, &[&user, &session.client_id, &session.sequence.to_be_bytes()]);
-            (job_batch.name, job_batch.is_repeat) = (Some(name), true);
+            name = Some(job_batch_name(slot, &[&user, &session.client_id, &session.sequence.to_be_bytes()]));
+        }
+        if writes && name.is_some() {
+            job_batch =
+                JobBatch { name: name.clone(), is_repeat: true, expires: Some(job_batch_expiry(shared)), ..job_batch };
         }
         let shard = if is_scan {
             QueueShard::Unqueued
@@ -157,7 +166,11 @@ impl Api {
                 .next()
                 .ok_or_else(|| internal("the job produced no response", Outcome::Unknown))?;
             let is_repeatable = !writes && answer.publications.is_empty();
-            self.frontend.publish(std::mem::take(&mut answer.publications));
+            let messages = std::mem::take(&mut answer.publications);
+            match name.as_ref().filter(|_| !messages.is_empty()) {
+                Some(name) => self.publish_once(database, name, messages, until).await?,
+                None => self.frontend.publish(messages),
+            }
             let bytes = answer.reply.bytes();
             if !charge.try_overdraw(bytes) && is_repeatable && bytes > SMALL_REPLY_BYTES {
                 drop(answer);
@@ -172,6 +185,43 @@ impl Api {
             return Ok((replies(answer.reply)?, charge));
         }
     }
+
+    /// Publishes the messages of a request unless another of its attempts has claimed them. After an error, a retry can
+    /// still claim them.
+    async fn publish_once(
+        &self,
+        database: u32,
+        name: &Bytes,
+        messages: Vec<Publication>,
+        until: Instant,
+    ) -> Result<(), ServiceError> {
+        let Self { redis, frontend } = self.clone();
+        let retention_ms = Limit::TimeoutMultipleMs.of(REPLY_RETENTION_MS);
+        let claim = publication_claim(name, redis.shared().clock.millis_or_wall() + retention_ms);
+        let (done, published) = oneshot::channel();
+        // A claim that commits must be followed by its messages, even if the client has stopped waiting.
+        self.redis.tasks.spawn(async move {
+            let claimed = async {
+                redis.databases.open(database, until.max(Instant::now() + COMMAND_TIMEOUT)).await?.commit(claim).await
+            };
+            drop(done.send(match claimed.await {
+                Ok(None) => Ok(()),
+                Err(error) if !refuses_all_claims(&error) => Err(unknown(&error)),
+                Ok(Some(_)) | Err(_) => {
+                    frontend.publish(messages);
+                    Ok(())
+                }
+            }));
+        });
+        let published = timeout_at(until, published).await.ok().and_then(Result::ok);
+        published.unwrap_or_else(|| Err(deadline("propose", Outcome::Unknown)))
+    }
+}
+
+/// Returns whether a database that cannot store a claim has refused it, as a standby does. It still delivers messages.
+fn refuses_all_claims(error: &ServiceError) -> bool {
+    matches!(error, ServiceError::ReadOnly { .. } | ServiceError::KeyspaceClosed { .. })
+        || error.outcome() == Outcome::NotApplied && !error.retry().helps()
 }
 
 /// Unpacks a transaction's replies. Any reply other than an array means that the transaction was not applied.
@@ -213,7 +263,8 @@ impl RedisService for Api {
 #[tonic::async_trait]
 impl RedisPeerService for Api {
     async fn evaluate(&self, request: Request<EvaluateRequest>) -> Result<Response<EvaluateResponse>, Status> {
-        let EvaluateRequest { database, shard_id, jobs, bundle: name, is_repeat, timeout_ms } = request.into_inner();
+        let EvaluateRequest { database, shard_id, jobs, bundle: name, is_repeat, timeout_ms, expires_ms } =
+            request.into_inner();
         if database >= DATABASES || !kv_values::round::is_job_batch_name(&name) {
             return Err(ServiceError::invalid(
                 "bundle",
@@ -238,7 +289,8 @@ impl RedisPeerService for Api {
             let header = RequestHeader { wrong_node: WrongNode::Redirect.into(), ..RequestHeader::default() };
             shared.locator.route(&mut LeaderSearch::new(until, Vec::new()), &header, &shard, 0).await;
         }
-        let job_batch = JobBatch { jobs, name: Some(name), is_repeat };
+        let expires = if expires_ms == 0 { job_batch_expiry(shared) } else { expires_ms };
+        let job_batch = JobBatch { jobs, name: Some(name), is_repeat, expires: Some(expires) };
         let answers =
             timeout_at(until + LARGE_JOB_TIMEOUT, self.redis.executor.evaluate(queue_id, Arc::new(job_batch), until))
                 .await;

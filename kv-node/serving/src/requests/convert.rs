@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 use kv_proto::ids::LeaseId;
-use kv_proto::levels::{ACCESS, EXPIRY, FIRST, LEASES, TRANSACTIONS};
+use kv_proto::levels::{ACCESS, EXPIRY, FIRST, LEASES, REDIS_FENCES, TRANSACTIONS};
+use kv_proto::limits::EXPIRES_MS_MAX;
 use kv_proto::pb::v1::condition::Expected as WireExpected;
 use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::{Condition as WireCondition, Expiry as WireExpiry, KeyValue};
@@ -19,8 +20,10 @@ pub(super) fn condition<'k>(wire: &'k WireCondition, key: &'k [u8]) -> Option<Co
         WireExpected::SealedAs(marks) => Expected::EncryptedAs(marks),
         WireExpected::CommitTimestamp(at) => Expected::WrittenAt(Timestamp(*at)),
         WireExpected::Exists(exists) => Expected::Exists(*exists),
-        // This condition applies to a range, not to one key.
-        WireExpected::NoOthersBefore(_) => return None,
+        WireExpected::AbsenceVersion(version) => Expected::StillAbsent { version: *version, checked_at: None },
+        WireExpected::AbsentUntilMs(ms) => Expected::AbsentUntil(Timestamp::from_millis((*ms).min(EXPIRES_MS_MAX))),
+        // These conditions apply to a range, not to one key.
+        WireExpected::NoOthersBefore(_) | WireExpected::NoOtherHeads(_) => return None,
     };
     Some(Condition { key, expected })
 }
@@ -31,7 +34,15 @@ pub(super) fn condition_bytes(condition: &WireCondition) -> usize {
         Some(WireExpected::Value(value) | WireExpected::NoOthersBefore(value) | WireExpected::SealedAs(value)) => {
             value.len()
         }
-        Some(WireExpected::CommitTimestamp(_) | WireExpected::Exists(_)) | None => 0,
+        // A batch is checked for its size before its range is divided among the shards, so the bounds do not count.
+        Some(WireExpected::NoOtherHeads(_)) => 0,
+        Some(
+            WireExpected::CommitTimestamp(_)
+            | WireExpected::Exists(_)
+            | WireExpected::AbsenceVersion(_)
+            | WireExpected::AbsentUntilMs(_),
+        )
+        | None => 0,
     };
     condition.key.len() + value
 }
@@ -76,6 +87,9 @@ pub(super) fn level_of_condition(condition: &WireCondition) -> u32 {
     match &condition.expected {
         Some(WireExpected::SealedAs(_)) => ACCESS,
         Some(WireExpected::NoOthersBefore(_)) => TRANSACTIONS,
+        Some(WireExpected::AbsenceVersion(_) | WireExpected::AbsentUntilMs(_) | WireExpected::NoOtherHeads(_)) => {
+            REDIS_FENCES
+        }
         Some(WireExpected::Value(_) | WireExpected::CommitTimestamp(_) | WireExpected::Exists(_)) | None => FIRST,
     }
 }

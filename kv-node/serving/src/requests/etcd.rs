@@ -47,8 +47,12 @@ static NO_CALL: shard::Call = shard::Call {
     is_large_deletion: false,
 };
 
-static ANY_REPLICA: ReadOptions =
-    ReadOptions { consistency: Consistency::Stale as i32, max_staleness_ms: 0, snapshot_timestamp: 0 };
+static ANY_REPLICA: ReadOptions = ReadOptions {
+    consistency: Consistency::Stale as i32,
+    max_staleness_ms: 0,
+    snapshot_timestamp: 0,
+    tracks_absence: false,
+};
 
 fn call_of(request: &EtcdRequest) -> &shard::Call {
     request.call.as_deref().unwrap_or(&NO_CALL)

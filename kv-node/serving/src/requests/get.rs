@@ -48,6 +48,8 @@ impl KindResponse for GetResponse {
 
 pub(super) async fn read(get: &GetRequest, key: &Bytes, call: &Call<'_>) -> Result<GetResponse, ServiceError> {
     call.reserve(key, validate::header_of(&get.header).reserve);
+    // Take the version before the read, so that no write can fall between the two unnoticed.
+    let absence = get.read.filter(|read| read.tracks_absence).and_then(|_| call.replica.absence_version(key));
     let (view, at) = call.view(get.read.as_ref(), ReadKeys::Keys(&[key])).await?;
     let cached = if at.is_none() { view.get_cached(key) } else { Ok(None) };
     let found = match cached.map_err(|error| call.failed(error, at))? {
@@ -59,5 +61,6 @@ pub(super) async fn read(get: &GetRequest, key: &Bytes, call: &Call<'_>) -> Resu
         return Box::pin(read(get, key, call)).await;
     }
     let entry = found.map(|found| call.key_value(get.key.clone(), found));
-    Ok(GetResponse { header: Some(call.header()), entry })
+    let absence_version = absence.filter(|_| entry.is_none()).unwrap_or(0);
+    Ok(GetResponse { header: Some(call.header()), entry, absence_version })
 }

@@ -81,7 +81,17 @@ fn large_value<'r>(request: &'r Request, response: &'r Response) -> Option<Obser
 
 fn conflict<'r>(request: &'r Request, response: &Response) -> Option<Observation<'r>> {
     // A failed test for existence is the expected result of deduplication, not a lost race.
-    let compares = |condition: &&Condition| !matches!(condition.expected, Some(Expected::Exists(_)));
+    let compares = |condition: &&Condition| {
+        !matches!(
+            condition.expected,
+            Some(
+                Expected::Exists(_)
+                    | Expected::AbsenceVersion(_)
+                    | Expected::AbsentUntilMs(_)
+                    | Expected::NoOtherHeads(_)
+            )
+        )
+    };
     let failed = match (request, response) {
         (Request::CompareAndSet(write), Response::CompareAndSet(result)) if !result.succeeded => {
             write.condition.as_ref()

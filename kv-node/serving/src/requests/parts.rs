@@ -31,7 +31,7 @@ use kv_raft::transaction::Commit;
 use super::attachments::{attached, guarded_leases};
 use super::key_writes::KeyWrite;
 use super::kind;
-use super::writes::{Writes, end_of_range};
+use super::writes::{Writes, heads_range, no_other_heads, range_of};
 
 /// One shard's part of a cross-shard transaction.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -90,16 +90,13 @@ pub fn parts(
     };
     let mut parts: BTreeMap<ShardId, TransactionPart> = BTreeMap::new();
     for (condition, position) in conditions.iter().zip(0..) {
-        let Some(before) = end_of_range(condition) else {
+        let Some(range) = range_of(condition, space, position)? else {
             parts.entry(shard_of(&condition.key)?).or_default().conditions.push((position, condition.clone()));
             continue;
         };
-        let mut left = Some(space.range(&condition.key, before, position)?);
-        while let Some(range) = left {
-            let shard = routing.view.shard_of_key(range.start()).ok_or_else(no_shard)?;
-            let of_shard = range.intersection(&shard.range).ok_or_else(no_shard)?;
-            left = after(&range, &of_shard);
-            parts.entry(shard.id()).or_default().conditions.push((position, no_others(space, &of_shard)));
+        for (shard, range) in by_shard(range, routing)? {
+            let part = if heads_range(condition).is_some() { no_other_heads(&range) } else { no_others(space, &range) };
+            parts.entry(shard).or_default().conditions.push((position, part));
             check_count(&parts)?;
         }
     }
@@ -139,6 +136,19 @@ fn check_count(parts: &BTreeMap<ShardId, TransactionPart>) -> Result<(), Service
     }
     let why = format!("span {} shards or more; at most {TRANSACTION_SHARDS_MAX}", parts.len());
     Err(ServiceError::invalid("operations", why))
+}
+
+/// Divides a range of encoded keys among its shards, in key order.
+pub fn by_shard(range: KeyRange, routing: &RoutingState<'_>) -> Result<Vec<(ShardId, KeyRange)>, ServiceError> {
+    let mut pieces = Vec::new();
+    let mut left = Some(range);
+    while let Some(range) = left {
+        let shard = routing.view.shard_of_key(range.start()).ok_or_else(no_shard)?;
+        let of_shard = range.intersection(&shard.range).ok_or_else(no_shard)?;
+        left = after(&range, &of_shard);
+        pieces.push((shard.id(), of_shard));
+    }
+    Ok(pieces)
 }
 
 /// Returns the rest of `range` after its leading `part`, or `None` if nothing remains.

@@ -58,7 +58,7 @@ fn each_bad_field_is_named_with_its_limit() {
     let long = vec![b'k'; KEY_BYTES_MAX + 1];
     let too_big = Bytes::from(vec![0; VALUE_BYTES_MAX + 1]);
     let read = |consistency: i32, max_staleness_ms, snapshot_timestamp| {
-        Some(ReadOptions { consistency, max_staleness_ms, snapshot_timestamp })
+        Some(ReadOptions { consistency, max_staleness_ms, snapshot_timestamp, tracks_absence: false })
     };
     let header = |change: fn(&mut RequestHeader)| {
         let mut header = good_header();

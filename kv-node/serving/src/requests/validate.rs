@@ -255,6 +255,12 @@ impl Violations {
             Some(Expected::NoOthersBefore(_)) => {
                 self.add(format!("{field}.no_others_before"), "is allowed only in a batch")
             }
+            Some(Expected::AbsenceVersion(_) | Expected::AbsentUntilMs(_) | Expected::NoOtherHeads(_)) => {
+                self.add(
+                    format!("{field}.expected"),
+                    "is only for the batches of nodes: use value, commit_timestamp or exists",
+                );
+            }
             None => self.add(format!("{field}.expected"), "is required: value, commit_timestamp or exists"),
         }
     }

@@ -1,16 +1,20 @@
 //! Validation, routing, authorization and encoding of the conditions and operations that `BatchWrite`, `Transact` and
 //! `Participate` requests share.
 
+use std::fmt::Display;
+
 use bytes::Bytes;
+use kv_node_state::router::Space;
 use kv_node_state::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
-use kv_proto::levels::{BOUNDED_ADD, EXPIRY, FIRST, TRANSACTIONS};
+use kv_proto::keys::{Layout, keyspace_range};
+use kv_proto::levels::{BOUNDED_ADD, EXPIRY, FIRST, REDIS_FENCES, TRANSACTIONS};
 use kv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use kv_proto::pb::v1::condition::Expected as WireExpected;
 use kv_proto::pb::v1::write_operation::Operation as WireOperation;
-use kv_proto::pb::v1::{Condition as WireCondition, PutOperation, WriteOperation};
+use kv_proto::pb::v1::{Condition as WireCondition, KeptRange, PutOperation, WriteOperation};
 use kv_proto::redis_rows::{Sort, ValueId, database};
 use kv_raft::command::{Condition, Expected, Operation};
 
@@ -40,6 +44,7 @@ impl<'a> Writes<'a> {
                     violations.add(format!("{field}.no_others_before"), "cannot be combined with otherwise");
                 }
                 Some(before) => violations.range(&field, &condition.key, before),
+                None if is_fence(condition) && self.otherwise.is_empty() => check_fence(&field, condition, violations),
                 None => violations.condition(&field, condition),
             }
         }
@@ -108,12 +113,17 @@ impl<'a> Writes<'a> {
 
     /// Returns the shard that owns all keys, and the encoded keys.
     pub(super) fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
-        let keys = input.space.encode_all(self.keys());
+        let mut keys = input.space.encode_all(self.keys());
+        let mut ranges = Vec::new();
+        for ((position, condition), key) in self.conditions.iter().enumerate().zip(&mut keys) {
+            if let Some(range) = range_of(condition, input.space, position)? {
+                key.clone_from(range.start());
+                ranges.push(range);
+            }
+        }
         let shard = input.routing.shard_of_all(input.header, &keys)?;
         let mut ends = Vec::new();
-        for (position, condition) in self.conditions.iter().enumerate() {
-            let Some(before) = end_of_range(condition) else { continue };
-            let range = input.space.range(&condition.key, before, position)?;
+        for range in ranges {
             if !shard.range.covers(&range) {
                 let second = input.routing.view.shard_of_key(shard.range.end()).map_or(ShardId(0), |next| next.id());
                 return Err(ServiceError::CrossShard { first: shard.id(), second });
@@ -137,6 +147,7 @@ impl<'a> Writes<'a> {
                     Some(before) => {
                         KeyRange::new(condition.key.clone(), before.clone()).map_or(KeyScope::Some, KeyScope::Range)
                     }
+                    None if is_fence(condition) => KeyScope::NodesOnly,
                     None => KeyScope::Key(&condition.key),
                 },
             )?;
@@ -191,6 +202,9 @@ impl<'a> Writes<'a> {
         for (wire, key) in self.conditions.iter().zip(&mut keys) {
             conditions.push(match end_of_range(wire) {
                 Some(_) => Condition { key, expected: Expected::NoOthers(ends.next().ok_or_else(kind_mismatch)?) },
+                None if heads_range(wire).is_some() => {
+                    Condition { key, expected: Expected::NoOtherHeads(ends.next().ok_or_else(kind_mismatch)?) }
+                }
                 None => condition(wire, key).ok_or_else(missing)?,
             });
         }
@@ -209,6 +223,45 @@ impl<'a> Writes<'a> {
 /// Returns the exclusive end key if the condition applies to a range.
 pub(super) fn end_of_range(condition: &WireCondition) -> Option<&Bytes> {
     if let Some(WireExpected::NoOthersBefore(before)) = &condition.expected { Some(before) } else { None }
+}
+
+/// Returns the encoded range of a condition on the keys of a Redis database.
+pub fn heads_range(condition: &WireCondition) -> Option<&KeptRange> {
+    if let Some(WireExpected::NoOtherHeads(range)) = &condition.expected { Some(range) } else { None }
+}
+
+/// Returns the condition that an encoded range has no Redis keys except those that other conditions name.
+#[must_use]
+pub fn no_other_heads(range: &KeyRange) -> WireCondition {
+    let range = KeptRange { start: range.start().clone(), end: range.end().clone() };
+    WireCondition { key: Bytes::new(), expected: Some(WireExpected::NoOtherHeads(Box::new(range))) }
+}
+
+/// Returns the encoded range of a condition, if it applies to one. `position` is its index in the batch.
+pub fn range_of(
+    condition: &WireCondition,
+    space: &Space,
+    position: impl Display,
+) -> Result<Option<KeyRange>, ServiceError> {
+    let Some(KeptRange { start, end }) = heads_range(condition) else {
+        return end_of_range(condition).map(|before| space.range(&condition.key, before, position)).transpose();
+    };
+    let is_valid = |range: &KeyRange| space.layout == Layout::Hash && keyspace_range(space.id).covers(range);
+    let invalid = || {
+        ServiceError::invalid(format!("conditions[{position}].no_other_heads"), "is not a range of this hash keyspace")
+    };
+    KeyRange::new(start.clone(), end.clone()).filter(is_valid).map(Some).ok_or_else(invalid)
+}
+
+/// Returns whether a condition is one of those that only a Redis round may use.
+fn is_fence(condition: &WireCondition) -> bool {
+    level_of_condition(condition) == REDIS_FENCES
+}
+
+fn check_fence(field: &impl Display, condition: &WireCondition, violations: &mut Violations) {
+    if heads_range(condition).is_none() && (condition.key.is_empty() || condition.key.len() > KEY_BYTES_MAX) {
+        violations.key(&format!("{field}.key"), &condition.key);
+    }
 }
 
 fn check_operation(field: &str, position: usize, operation: &WriteOperation, violations: &mut Violations) {

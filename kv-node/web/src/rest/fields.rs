@@ -100,5 +100,5 @@ pub(super) fn consistency(text: Option<String>) -> Result<Option<ReadOptions>, P
             ));
         }
     };
-    Ok(Some(ReadOptions { consistency: kind.into(), max_staleness_ms, snapshot_timestamp }))
+    Ok(Some(ReadOptions { consistency: kind.into(), max_staleness_ms, snapshot_timestamp, tracks_absence: false }))
 }

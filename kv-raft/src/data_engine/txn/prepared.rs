@@ -11,7 +11,7 @@ use kv_proto::timestamp::Timestamp;
 use prost::Message;
 
 use super::locks::{Access, Locked};
-use crate::command::{Command, Condition, Expected, Expiry, Operation};
+use crate::command::{Command, Condition, Expiry, Operation};
 use crate::data_engine::error::DataError;
 use crate::data_engine::rows;
 use crate::transaction::{
@@ -177,7 +177,7 @@ pub(crate) fn attempt_of_prepare(command: &Command<'_>) -> Option<Attempt> {
 
 /// Returns the keys that a command reads and writes. Removals of expired keys are omitted, because they never wait.
 pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'c [u8], Access)> {
-    let is_of_key = |condition: &&Condition<'_>| !matches!(condition.expected, Expected::NoOthers(_));
+    let is_of_key = |condition: &&Condition<'_>| condition.expected.range_end().is_none();
     let reads = command.conditions.iter().filter(is_of_key).map(|condition| (condition.key, Access::Read));
     let changed = command.operations.iter().filter_map(|operation| match *operation {
         Operation::Expire { key, expiry: Some(Expiry::Renewal { .. }) } => Some((key, Access::Read)),
@@ -210,13 +210,10 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
 /// Returns the ranges that a command reads in full, including absent keys.
 pub(crate) fn ranges(command: &Command<'_>) -> impl Iterator<Item = KeyRange> {
     let copy = Bytes::copy_from_slice;
-    let asked = command.conditions.iter().filter_map(move |condition| match condition.expected {
-        Expected::NoOthers(before) => KeyRange::new(copy(condition.key), copy(before)),
-        Expected::Value(_)
-        | Expected::EncryptedAs(_)
-        | Expected::WrittenAt(_)
-        | Expected::Exists(_)
-        | Expected::OwnedBy { .. } => None,
-    });
+    let range = move |condition: &Condition<'_>| {
+        let before = condition.expected.range_end()?;
+        KeyRange::new(copy(condition.key), copy(before))
+    };
+    let asked = command.conditions.iter().filter_map(range);
     asked.chain(command.pins_snapshot().then(KeyRange::all))
 }

@@ -42,7 +42,7 @@ impl kv_web::Node for Node {
             return Err(ServiceError::invalid("request", "makes too many calls").into());
         }
         let entry = path.ends_with("/Get").then(|| KeyValue { value: self.value.clone(), ..KeyValue::default() });
-        Ok(GetResponse { entry, header: None }.encode_to_vec().into())
+        Ok(GetResponse { entry, header: None, absence_version: 0 }.encode_to_vec().into())
     }
 
     async fn stream(

@@ -198,14 +198,16 @@ class ResponseHeader(_message.Message):
     def __init__(self, shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., node_id: _Optional[int] = ..., timestamp: _Optional[int] = ...) -> None: ...
 
 class ReadOptions(_message.Message):
-    __slots__ = ("consistency", "max_staleness_ms", "snapshot_timestamp")
+    __slots__ = ("consistency", "max_staleness_ms", "snapshot_timestamp", "tracks_absence")
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     MAX_STALENESS_MS_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    TRACKS_ABSENCE_FIELD_NUMBER: _ClassVar[int]
     consistency: Consistency
     max_staleness_ms: int
     snapshot_timestamp: int
-    def __init__(self, consistency: _Optional[_Union[Consistency, str]] = ..., max_staleness_ms: _Optional[int] = ..., snapshot_timestamp: _Optional[int] = ...) -> None: ...
+    tracks_absence: bool
+    def __init__(self, consistency: _Optional[_Union[Consistency, str]] = ..., max_staleness_ms: _Optional[int] = ..., snapshot_timestamp: _Optional[int] = ..., tracks_absence: _Optional[bool] = ...) -> None: ...
 
 class KeyValue(_message.Message):
     __slots__ = ("key", "value", "commit_timestamp", "ttl_ms", "lease_id", "expires_ms", "lease_owner", "etcd")
@@ -258,12 +260,14 @@ class GetRequest(_message.Message):
     def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., key: _Optional[bytes] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ...) -> None: ...
 
 class GetResponse(_message.Message):
-    __slots__ = ("header", "entry")
+    __slots__ = ("header", "entry", "absence_version")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ENTRY_FIELD_NUMBER: _ClassVar[int]
+    ABSENCE_VERSION_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     entry: KeyValue
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., entry: _Optional[_Union[KeyValue, _Mapping]] = ...) -> None: ...
+    absence_version: int
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., entry: _Optional[_Union[KeyValue, _Mapping]] = ..., absence_version: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
     __slots__ = ("header", "key", "value", "expiry")
@@ -358,20 +362,26 @@ class IncrementResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., commit_timestamp: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
 
 class Condition(_message.Message):
-    __slots__ = ("key", "value", "commit_timestamp", "exists", "no_others_before", "sealed_as")
+    __slots__ = ("key", "value", "commit_timestamp", "exists", "no_others_before", "sealed_as", "absence_version", "absent_until_ms", "no_other_heads")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     COMMIT_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     EXISTS_FIELD_NUMBER: _ClassVar[int]
     NO_OTHERS_BEFORE_FIELD_NUMBER: _ClassVar[int]
     SEALED_AS_FIELD_NUMBER: _ClassVar[int]
+    ABSENCE_VERSION_FIELD_NUMBER: _ClassVar[int]
+    ABSENT_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
+    NO_OTHER_HEADS_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     commit_timestamp: int
     exists: bool
     no_others_before: bytes
     sealed_as: bytes
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., commit_timestamp: _Optional[int] = ..., exists: _Optional[bool] = ..., no_others_before: _Optional[bytes] = ..., sealed_as: _Optional[bytes] = ...) -> None: ...
+    absence_version: int
+    absent_until_ms: int
+    no_other_heads: KeptRange
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., commit_timestamp: _Optional[int] = ..., exists: _Optional[bool] = ..., no_others_before: _Optional[bytes] = ..., sealed_as: _Optional[bytes] = ..., absence_version: _Optional[int] = ..., absent_until_ms: _Optional[int] = ..., no_other_heads: _Optional[_Union[KeptRange, _Mapping]] = ...) -> None: ...
 
 class CompareAndSetRequest(_message.Message):
     __slots__ = ("header", "condition", "new_value", "expiry")
@@ -576,7 +586,7 @@ class TakeTurnResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ...) -> None: ...
 
 class ParticipateRequest(_message.Message):
-    __slots__ = ("header", "step", "participants", "began", "latest", "conditions", "operations", "commit_timestamp", "keep_ms", "has_otherwise", "otherwise", "is_otherwise", "kept", "since", "pin", "attempt_division", "attempt_expires")
+    __slots__ = ("header", "step", "participants", "began", "latest", "conditions", "operations", "commit_timestamp", "keep_ms", "has_otherwise", "otherwise", "is_otherwise", "kept", "since", "pin", "attempt_division", "attempt_expires", "guarded_leases")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     PARTICIPANTS_FIELD_NUMBER: _ClassVar[int]
@@ -594,6 +604,7 @@ class ParticipateRequest(_message.Message):
     PIN_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_DIVISION_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_EXPIRES_FIELD_NUMBER: _ClassVar[int]
+    GUARDED_LEASES_FIELD_NUMBER: _ClassVar[int]
     header: RequestHeader
     step: TransactionStep
     participants: bytes
@@ -611,7 +622,8 @@ class ParticipateRequest(_message.Message):
     pin: SnapshotPin
     attempt_division: int
     attempt_expires: int
-    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., step: _Optional[_Union[TransactionStep, str]] = ..., participants: _Optional[bytes] = ..., began: _Optional[int] = ..., latest: _Optional[int] = ..., conditions: _Optional[_Iterable[_Union[Condition, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ..., commit_timestamp: _Optional[int] = ..., keep_ms: _Optional[int] = ..., has_otherwise: _Optional[bool] = ..., otherwise: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ..., is_otherwise: _Optional[bool] = ..., kept: _Optional[_Union[KeptRange, _Mapping]] = ..., since: _Optional[int] = ..., pin: _Optional[_Union[SnapshotPin, _Mapping]] = ..., attempt_division: _Optional[int] = ..., attempt_expires: _Optional[int] = ...) -> None: ...
+    guarded_leases: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., step: _Optional[_Union[TransactionStep, str]] = ..., participants: _Optional[bytes] = ..., began: _Optional[int] = ..., latest: _Optional[int] = ..., conditions: _Optional[_Iterable[_Union[Condition, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ..., commit_timestamp: _Optional[int] = ..., keep_ms: _Optional[int] = ..., has_otherwise: _Optional[bool] = ..., otherwise: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ..., is_otherwise: _Optional[bool] = ..., kept: _Optional[_Union[KeptRange, _Mapping]] = ..., since: _Optional[int] = ..., pin: _Optional[_Union[SnapshotPin, _Mapping]] = ..., attempt_division: _Optional[int] = ..., attempt_expires: _Optional[int] = ..., guarded_leases: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class KeptRange(_message.Message):
     __slots__ = ("start", "end")

@@ -75,7 +75,7 @@ mod tests {
     fn lookups_are_sent_but_not_stored() {
         let memory = Memory::default();
         let name = Some(job_batch_name(kv_proto::slot::Slot::of(b"s"), &[b"id"]));
-        let batches = [JobBatch { jobs: vec![job(&["GETSET s 1"])], name, is_repeat: false }];
+        let batches = [JobBatch { jobs: vec![job(&["GETSET s 1"])], name, ..JobBatch::default() }];
         let answer = || memory.round(&batches, &Context::default()).remove(0).remove(0);
         let sent = JobResponse::from_pb(JobResponse::to_pb(answer())).unwrap();
         assert_eq!(sent.lookups, Lookups { hits: 0, misses: 1 });

@@ -24,9 +24,6 @@ commands! {
     "flushdb" -1 Writes Keys::None => flush, "[ASYNC|SYNC]", "Deletes all keys of the database.";
 }
 
-/// FLUSHDB lists this many keys at a time, so that it stops early in a database that is too large.
-const FLUSH_PAGE_KEYS: usize = 4000;
-
 fn ping(_: &mut Db, args: Args<'_>) -> Result<Reply> {
     match args.rest() {
         [] => Ok(Reply::Status("PONG".into())),
@@ -49,25 +46,14 @@ fn publish(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 
 /// Returns each key's version as eight bytes, which the connection keeps until EXEC.
 fn watch(db: &mut Db, args: Args<'_>) -> Result<Reply> {
-    let version = |key| Ok(Reply::Bulk(db.version(key)?.ok_or(CommandError::Defer)?.to_be_bytes().to_vec().into()));
-    args.rest().iter().map(version).collect::<Result<_>>().map(Reply::Array)
+    let version =
+        |version: Option<u64>| Ok(Reply::Bulk(version.ok_or(CommandError::Defer)?.to_be_bytes().to_vec().into()));
+    db.versions(args.rest().iter())?.into_iter().map(version).collect::<Result<_>>().map(Reply::Array)
 }
 
 /// Deletes all keys atomically, within the limits of one job. Outside a job, the frontend flushes in chunks.
 fn flush(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let _ = args.keyword("ASYNC") || args.keyword("SYNC");
     args.end()?;
-    db.permit_all()?;
-    let mut cursor = 0;
-    loop {
-        let (next, keys) = db.scan(cursor, b"", FLUSH_PAGE_KEYS)?;
-        db.prefetch(keys.iter().cloned());
-        for key in keys {
-            db.delete(&key)?;
-        }
-        if next == 0 {
-            return Ok(Reply::OK);
-        }
-        cursor = next;
-    }
+    db.delete_all().map(|()| Reply::OK)
 }

@@ -1,7 +1,7 @@
 //! Converts the reads and buffered writes of an execution round into one conditional write batch.
 
 use super::Db;
-use crate::rows::{Batch, Edit, Sort, head_key};
+use crate::rows::{Batch, Edit, Fence, Sort, head_key};
 use crate::value::Value;
 
 /// The writes and conditions that a round produced.
@@ -20,7 +20,12 @@ impl Db {
 
     pub(crate) fn flush(mut self) -> RoundWrites {
         self.store_field_expiry();
-        let mut batch = Batch { conditions: Vec::new(), edits: self.edits };
+        let fences = self.absence_fences().collect();
+        let mut batch = Batch { conditions: Vec::new(), fences, edits: self.edits };
+        if let Some(listing) = self.complete_listing {
+            batch.fences.push(Fence::NoOtherKeys);
+            batch.conditions.extend(listing.bookmark);
+        }
         batch.conditions.extend(self.functions.and_then(|registry| registry.condition()));
         batch.conditions.extend(self.script_versions);
         batch.edits.reserve(self.changed_keys);

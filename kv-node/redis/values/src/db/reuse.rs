@@ -31,6 +31,7 @@ impl Db {
         self.changed_keys = 0;
         self.lent.clear();
         self.edits.clear();
+        self.absences.clear();
         self.saw_expired = false;
         self.functions = None;
         self.end_job();

@@ -1,6 +1,7 @@
 //! Scans, counts and samples the keys of a Redis database in the order of hash slot and key.
 //!
 //! Scanned keys add no conditions to the commit, so a key that is concurrently added on another shard may be missed.
+//! Only [`Db::delete_all`] rules that out.
 //!
 //! Invariant: a cursor never depends on the name of a key that the caller may not read.
 //!
@@ -29,6 +30,15 @@ const SAMPLE_FACTOR_MIN: u64 = 16;
 const CANDIDATES: usize = 16;
 /// The number of further candidates from a slot that has more keys.
 const LARGE_SLOT_CANDIDATES: usize = 256;
+
+/// FLUSHDB lists this many keys at a time, so that it stops early in a database that is too large.
+const FLUSH_PAGE_KEYS: usize = 4000;
+
+/// The round has read every key of the database.
+pub(super) struct CompleteListing {
+    /// The condition on a replication's bookmark, which is stored like a key but never listed.
+    pub(super) bookmark: Option<(Bytes, Option<u64>)>,
+}
 
 impl KeyState {
     /// Returns whether the key has a value in this round, but possibly no stored row.
@@ -74,6 +84,46 @@ impl Db {
         found.extend(self.unstored_keys().filter(is_on_page).cloned());
         found.retain(|key| key.starts_with(prefix));
         Ok((stop.map_or(0, |(next, _)| next), found))
+    }
+
+    /// Deletes all keys, and makes the round conflict with any key that is created before it commits.
+    pub(crate) fn delete_all(&mut self) -> Result<()> {
+        self.permit_all()?;
+        self.source.rows.reserve_all_keys();
+        // The commit must name every stored key, including those that the round has overwritten without a read.
+        let blind = self.heads.iter().filter(|(_, state)| state.read.is_none());
+        self.source.rows.prefetch(&mut blind.map(|(key, _)| head_key(key)));
+        for (key, state) in self.heads.iter_mut().filter(|(_, state)| state.read.is_none()) {
+            let row = self.source.rows.get(&head_key(key))?;
+            state.read =
+                Some(row.filter(|row| row.expires.is_none_or(|at| at > self.context.now)).map_or(0, |row| row.version));
+        }
+        // The permission to write a key is enough to delete it, and no name is revealed.
+        let permissions = self.permissions.take();
+        let deleted = self.delete_listed();
+        self.permissions = permissions;
+        deleted?;
+        if !self.context.lacks_fences {
+            let key = Bytes::from_static(bookmark::KEY);
+            let row = self.source.rows.get(&key)?.filter(|row| row.value.starts_with(bookmark::MAGIC));
+            self.complete_listing = Some(CompleteListing { bookmark: row.map(|row| (key, Some(row.version))) });
+        }
+        Ok(())
+    }
+
+    fn delete_listed(&mut self) -> Result<()> {
+        let mut cursor = 0;
+        loop {
+            let (next, keys) = self.scan(cursor, b"", FLUSH_PAGE_KEYS)?;
+            self.prefetch(keys.iter().cloned());
+            for key in keys {
+                self.delete(&key)?;
+            }
+            if next == 0 {
+                return Ok(());
+            }
+            cursor = next;
+        }
     }
 
     /// Returns how many stored keys the scans of this round have visited.

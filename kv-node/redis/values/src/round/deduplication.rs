@@ -4,6 +4,8 @@
 //! Responses are stored only for jobs that wrote, and for earlier jobs of the same connection. Other jobs had no effect
 //! and are evaluated again. A retry also stores the responses of jobs that could have written, because an earlier
 //! attempt may still arrive.
+//!
+//! Stored responses expire, so their absence proves nothing to a late attempt. A job batch therefore expires first.
 
 use std::collections::HashSet;
 
@@ -16,10 +18,15 @@ use prost::Message as _;
 use super::{Context, JobBatch, JobResponse, Lookups, may_write};
 use crate::errors::{CommandError, Result};
 use crate::limits::ROW_BYTES_MAX;
-use crate::rows::{Batch, Edit, Rows, Sort};
+use crate::rows::{Batch, Edit, Fence, Rows, Sort};
 
-/// How long responses are stored: longer than any attempt can be in flight, allowing for clock skew.
+/// How long a named job batch may commit: the longest timeout, with the time that a failover and a large job may add.
+pub const JOB_BATCH_LIFETIME_MS: u64 = 3 * TIMEOUT_MS_MAX as u64;
+
+/// How long responses are stored.
 pub const REPLY_RETENTION_MS: u64 = 5 * TIMEOUT_MS_MAX as u64;
+
+const _: () = assert!(JOB_BATCH_LIFETIME_MS < REPLY_RETENTION_MS);
 
 /// Returns the idempotency key of a job batch. `id` must be unique, and `slot` is the slot of one of the batch's keys.
 #[must_use]
@@ -39,6 +46,16 @@ fn part(name: &Bytes, number: u16) -> Bytes {
         [0, low] => [name.as_ref(), &[low]].concat().into(),
         both => [name.as_ref(), &both].concat().into(),
     }
+}
+
+/// Returns a batch that commits only once for a name, until `expires`. Attempts that reach different nodes all get the
+/// same messages, and the one that commits this batch publishes them.
+#[must_use]
+pub fn publication_claim(name: &Bytes, expires: u64) -> Batch {
+    // No part of the responses has this number.
+    let key = part(name, u16::MAX);
+    let edits = vec![Edit { key: key.clone(), value: Some(Bytes::new()), expires: Some(expires) }];
+    Batch { conditions: vec![(key, None)], fences: Vec::new(), edits }
 }
 
 pub(super) fn read(name: &Bytes, rows: &dyn Rows) -> Result<Option<Vec<Option<JobResponse>>>> {
@@ -76,15 +93,18 @@ pub(super) fn store(job_batch: &JobBatch, answers: &[(JobResponse, bool)], conte
     // Older builds know only the longer size, which an encrypted keyspace refuses.
     let row_bytes = if context.uses_old_formats { VALUE_BYTES_MAX } else { ROW_BYTES_MAX };
     let mut rest = Bytes::from(EvaluateResponse { answers: kept }.encode_to_vec());
-    batch.conditions.push((part(name, 0), None));
+    match job_batch.expires.filter(|_| !context.lacks_fences) {
+        Some(expires) => batch.fences.push(Fence::AbsentUntil { key: part(name, 0), expires }),
+        None => batch.conditions.push((part(name, 0), None)),
+    }
+    let retained_until = context.now + context.reply_retention_ms.unwrap_or(REPLY_RETENTION_MS);
+    // The sender's clock may be ahead.
+    let retained_until =
+        job_batch.expires.map_or(retained_until, |expires| retained_until.max(expires.saturating_add(1)));
     for number in 0..u16::MAX {
         let value = rest.split_to(rest.len().min(row_bytes));
         let is_last = value.len() < row_bytes;
-        batch.edits.push(Edit {
-            key: part(name, number),
-            value: Some(value),
-            expires: Some(context.now + context.reply_retention_ms.unwrap_or(REPLY_RETENTION_MS)),
-        });
+        batch.edits.push(Edit { key: part(name, number), value: Some(value), expires: Some(retained_until) });
         if is_last {
             return;
         }

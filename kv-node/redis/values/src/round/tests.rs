@@ -145,6 +145,43 @@ fn watch_waits_for_the_version_written_in_its_round_and_exec_checks_it() {
 }
 
 #[test]
+fn a_round_conflicts_with_a_key_that_comes_and_goes_or_appears_before_its_commit() {
+    let memory = Memory::default();
+    let rows: Rc<dyn Rows> = Rc::new(memory.clone());
+    let batch_of = |job| {
+        evaluate(&[JobBatch { jobs: vec![job], ..JobBatch::default() }], &rows, &Context::default()).unwrap().batch
+    };
+    let watched = vec![Watched { key: "a".into(), version: memory.absence_versions(&["a".into()]).unwrap()[0] }];
+    let exec = batch_of(Job { watched, ..job(&["SET b 1", "PING"]) });
+    memory.execute(job(&["SET a 1", "DEL a"]), &Context::default());
+    assert!(exec.needs_commit() && !memory.commit(&exec));
+
+    let flush = batch_of(job(&["FLUSHDB"]));
+    memory.run("SET a 1");
+    assert!(flush.needs_commit() && !memory.commit(&flush));
+    large_list(&memory, "pages");
+    let write = vec![UserRange::default()];
+    let rights = Some(Rights { write, ..Rights::default() });
+    assert!(memory.commit(&batch_of(Job { rights, ..job(&["SET a 2", "FLUSHDB", "SET c 1"]) })));
+    assert_eq!(memory.run("KEYS *"), Reply::array(["c"]));
+}
+
+#[test]
+fn a_job_batch_expires_before_its_stored_responses() {
+    let memory = Memory::default();
+    let rows: Rc<dyn Rows> = Rc::new(memory.clone());
+    // The sender's clock is far ahead.
+    let expires = 2 * REPLY_RETENTION_MS;
+    let sent = [JobBatch { expires: Some(expires), ..named(&["SET a old"]) }];
+    let late = evaluate(&sent, &rows, &Context::default()).unwrap().batch;
+    memory.round(&sent, &Context::default());
+    for now in [0, expires, expires + 1] {
+        memory.execute(job(&["SET a new"]), &Context { now, ..Context::default() });
+        assert!(!memory.commit(&late), "at {now}");
+    }
+}
+
+#[test]
 fn before_the_upgrade_only_a_new_value_may_exceed_a_batch() {
     let memory = Memory::default();
     let pairs: String = (0..5000).map(|number| format!(" {number} x")).collect();
@@ -178,7 +215,7 @@ fn a_head_that_was_copied_to_another_key_leads_to_no_pages() {
     let memory = Memory::default();
     large_list(&memory, "a");
     let copy = Edit::put("b".into(), memory.get(&"a".into()).unwrap().unwrap().value);
-    memory.commit(&Batch { conditions: Vec::new(), edits: vec![copy] });
+    memory.commit(&Batch { edits: vec![copy], ..Batch::default() });
     let run = |line| memory.execute(job(&[line]), &Context { is_last_try: true, ..Context::default() }).reply;
     assert!(matches!(run("LPOP b"), Reply::Error(text) if text.starts_with("WRONGTYPE")));
     assert_eq!(run("DEL b"), Reply::Integer(1));

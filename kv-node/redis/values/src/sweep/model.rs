@@ -97,7 +97,7 @@ impl World {
     }
 
     fn write(&self, edits: Vec<Edit>) {
-        assert!(self.memory.commit(&Batch { conditions: Vec::new(), edits }));
+        assert!(self.memory.commit(&Batch { edits, ..Batch::default() }));
     }
 
     fn key(&mut self) -> String {

@@ -27,7 +27,7 @@ pub(super) fn dump(memory: &Memory) -> Vec<Edit> {
 }
 
 fn write(memory: &Memory, edits: &[Edit]) {
-    assert!(memory.commit(&Batch { conditions: Vec::new(), edits: edits.to_vec() }));
+    assert!(memory.commit(&Batch { edits: edits.to_vec(), ..Batch::default() }));
 }
 
 /// A database with the large list `a`.
@@ -172,7 +172,7 @@ fn the_next_sweep_frees_an_overwritten_value_that_a_command_reported() {
     let memory = with_list();
     let version = memory.get(&"a".into()).unwrap().unwrap().version;
     let mut reported = LinkedValues::default();
-    for id in written_values(&Batch { conditions: Vec::new(), edits: dump(&memory) }) {
+    for id in written_values(&Batch { edits: dump(&memory), ..Batch::default() }) {
         reported.insert(id, version);
     }
     memory.run("SET a x");

@@ -140,6 +140,8 @@ impl<'c> Hash<'c> {
         if self.is_expired(field)? {
             self.remove(field)?;
         }
+        // As in Redis, WATCH notices a field that is set to the value that it has.
+        self.trees.touch();
         Ok(self.trees.table().put(field, value)?.is_none())
     }
 

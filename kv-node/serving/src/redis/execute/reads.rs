@@ -61,6 +61,10 @@ impl Rows for LeaderRows {
         self.reader.reserve_memory(bytes)
     }
 
+    fn absence_versions(&self, keys: &[Bytes]) -> Result<Vec<u64>> {
+        keys.iter().map(|key| self.reader.local_absence_version(key)?.ok_or(CommandError::Torn)).collect()
+    }
+
     fn keys(&self, _: &Among, _: Option<&Position>, _: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
         Err(CommandError::Unreadable)
     }

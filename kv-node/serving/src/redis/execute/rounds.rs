@@ -8,6 +8,7 @@
 //! Invariants:
 //! - No response is sent before validation.
 //! - A round whose commit may have been applied is never evaluated again.
+//! - An expired job batch fails, and is never returned as not evaluated.
 //!
 //! Not here: deciding on retries (`contention::redis_rounds`); reading rows (`rows`); retrying the write batch
 //! (`database`).
@@ -21,7 +22,7 @@ use kv_node_base::refusals::not_ready;
 use kv_node_state::contention::redis_rounds::{
     AttemptPlan, JobDeadline, RetryStep, RoundFailure, RoundRetry, WriteMode,
 };
-use kv_node_state::errors::{internal, locked, overloaded};
+use kv_node_state::errors::{deadline, internal, locked, overloaded};
 use kv_node_state::router::NO_LEADER_RETRY;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::redis::v1::Publication;
@@ -38,7 +39,7 @@ use tokio::time::{Instant, sleep};
 
 use super::rows::{LocalReplica, RowReader};
 use super::threads::guard;
-use super::validation::{RowSources, validate};
+use super::validation::{RowSources, validate, validate_absences};
 use super::{Executor, JobResponses};
 use crate::redis::database::Database;
 use crate::redis::{COMMAND_TIMEOUT, stopping, unknown};
@@ -102,7 +103,17 @@ impl Executor {
         until: Instant,
         is_withdrawn: impl Fn() -> bool,
     ) -> JobResponses {
-        Ok(self.round(queue_id, [job_batch].into(), until, is_withdrawn).await?.pop().unwrap_or_default())
+        let mut answers = self.round(queue_id, [Arc::clone(&job_batch)].into(), until, is_withdrawn).await?;
+        if answers.is_empty() && self.has_expired(&job_batch) {
+            return Err(expired());
+        }
+        Ok(answers.pop().unwrap_or_default())
+    }
+
+    /// Returns whether a job batch may no longer commit. The log decides that, from feature level
+    /// [`kv_proto::levels::REDIS_FENCES`]. Below it, this check by the node's clock is the only one.
+    fn has_expired(&self, job_batch: &JobBatch) -> bool {
+        job_batch.expires.is_some_and(|expires| self.shared().clock.millis_or_wall() >= expires)
     }
 
     /// Returns the error for a round whose task was cancelled or panicked.
@@ -138,6 +149,9 @@ impl Executor {
             let mut capacity = 0..ROUND_JOB_BATCHES_MAX;
             let Some(mut taken) = self.job_batches.next(queue_id, left, |_| capacity.next().is_some()) else { return };
             taken.retain(|waiting| !waiting.answers.is_closed());
+            for late in taken.extract_if(.., |waiting| self.has_expired(&waiting.job_batch)) {
+                drop(late.answers.send(Err(expired())));
+            }
             left = Vec::new();
             let Some(until) = taken.iter().map(|waiting| waiting.until).max() else { continue };
             let mut deadline = JobDeadline::new(until);
@@ -160,7 +174,7 @@ impl Executor {
     }
 
     /// Repeats a round until it is valid, and returns the responses to a prefix of the job batches. The prefix is empty
-    /// if a batch was withdrawn between two attempts.
+    /// if a batch was withdrawn or has expired between two attempts.
     async fn round(
         &self,
         queue_id: ShardQueueId,
@@ -180,7 +194,8 @@ impl Executor {
                 }
                 Err(failure) => failure,
             };
-            match retry.after_failure(failure, Instant::now(), has_withdrawal()) {
+            let has_expired = job_batches.iter().any(|job_batch| self.has_expired(job_batch));
+            match retry.after_failure(failure, Instant::now(), has_withdrawal() || has_expired) {
                 RetryStep::Repeat { backoff_ms } => {
                     self.server.metrics().redis.repeated.inc();
                     if backoff_ms > 0 {
@@ -237,11 +252,11 @@ impl Executor {
         if !is_fast {
             reader.expect_blocking_thread();
         }
-        let job_batches = Arc::clone(job_batches);
+        let batches = Arc::clone(job_batches);
         let evaluation_began = Instant::now();
         let evaluation = move || {
             let reader = Rc::new(reader);
-            let round = round::evaluate_guarded(&job_batches, &(Rc::clone(&reader) as Rc<dyn Rows>), &context, &guard);
+            let round = round::evaluate_guarded(&batches, &(Rc::clone(&reader) as Rc<dyn Rows>), &context, &guard);
             round.map(|round| (round, reader.is_all_local(), reader.take_followers()))
         };
         let evaluated = threads.run(is_fast, evaluation).await.map_err(RoundFailure::Failed)?;
@@ -252,7 +267,10 @@ impl Executor {
             .map_err(|fault| if fault == CommandError::Torn { RoundFailure::Conflict } else { RoundFailure::Unread })?;
         // A long evaluation must leave time for its commit.
         database.until = database.until.max(Instant::now() + evaluation_began.elapsed().min(COMMAND_TIMEOUT));
-        let holds = if !round.batch.edits.is_empty() {
+        let holds = if round.batch.needs_commit() {
+            if job_batches.iter().take(round.answers.len()).any(|job_batch| self.has_expired(job_batch)) {
+                return Err(RoundFailure::Conflict);
+            }
             for ahead in std::mem::take(&mut round.ahead) {
                 // Nothing references these rows yet, so it is safe to retry after an unknown outcome.
                 database.commit(ahead).await.map_err(|error| match error.outcome() {
@@ -262,7 +280,8 @@ impl Executor {
             }
             self.commit_round(queue_id, database, std::mem::take(&mut round.batch)).await?
         } else {
-            !needs_validation || validate(database, &round, RowSources { local, followers, is_all_local }).await?
+            (!needs_validation || validate(database, &round, RowSources { local, followers, is_all_local }).await?)
+                && validate_absences(database, &round.batch).await?
         };
         if holds { Ok(round) } else { Err(RoundFailure::Conflict) }
     }
@@ -320,6 +339,11 @@ fn take_events_of_reads(job_batches: &[Arc<JobBatch>], answers: &mut [Vec<Option
     events
 }
 
+/// Returns the error for an expired job batch. Another attempt may have been applied and forgotten.
+fn expired() -> ServiceError {
+    deadline("propose", Outcome::Unknown)
+}
+
 fn refused(error: ServiceError) -> RoundFailure {
     if matches!(error, ServiceError::ReadOnly { .. } | ServiceError::KeyspaceClosed { .. }) {
         RoundFailure::Closed(error)
@@ -351,7 +375,7 @@ mod tests {
             let context = Context { now: 2000, notifications: "Eh".to_owned(), ..Context::default() };
             let mut answers = [vec![None, Some(memory.execute(job(&["HLEN h"]), &context))]];
             let jobs = lines.iter().map(|line| job(&[line])).collect();
-            let job_batch = Arc::new(JobBatch { jobs, name: name.map(Into::into), is_repeat: false });
+            let job_batch = Arc::new(JobBatch { jobs, name: name.map(Into::into), ..JobBatch::default() });
             let taken = take_events_of_reads(&[job_batch], &mut answers);
             (taken.len(), answers[0][1].as_ref().unwrap().publications.len())
         };

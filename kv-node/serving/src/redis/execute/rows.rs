@@ -199,6 +199,14 @@ impl RowReader {
         Ok(Some(Row { value, version: found.commit.0, expires: found.ends.at().map(|at| at.millis()) }))
     }
 
+    /// Returns the version of a row's absence, if the local replica holds the row's key and has no such row.
+    pub(super) fn local_absence_version(&self, key: &Bytes) -> Result<Option<u64>> {
+        let Some((view, encoded)) = self.local_view(key) else { return Ok(None) };
+        // Take the version before the read, so that no write can fall between the two unnoticed.
+        let version = self.local.as_ref().and_then(|local| local.replica.absence_version(&encoded));
+        Ok(if self.read(view, key, &encoded)?.is_none() { version } else { None })
+    }
+
     fn remember(&self, key: Bytes, row: Result<Option<Row>>) {
         if self.fetched_bytes.get() < PREFETCH_BYTES_MAX {
             let bytes = key.len() + row.iter().flatten().map(|row| row.value.len()).sum::<usize>();
@@ -216,13 +224,18 @@ impl RowReader {
         let key = key.clone();
         async move {
             if database.conflicts > 1 && user_key(&key).is_some() {
-                // The first read reserves the key. Then wait for writes that were already in flight.
+                // The first read reserves the key.
                 let _ = database.get(&key).await;
-                sleep(Duration::from_millis(database.conflicts.min(10).into())).await;
+                await_writes_in_flight(&database).await;
             }
             database.get(&key).await.map_err(|_| CommandError::Unreadable)
         }
     }
+}
+
+/// Gives the writes that began before a reservation time to end.
+async fn await_writes_in_flight(database: &Database) {
+    sleep(Duration::from_millis(database.conflicts.min(10).into())).await;
 }
 
 impl Rows for RowReader {
@@ -296,6 +309,33 @@ impl Rows for RowReader {
         self.has_remote_reads.set(true);
         let rows = stream::iter(keys).map(|key| self.ask(key)).buffered(READS_AT_ONCE);
         self.wait(rows.map_ok(|row| row.map(|row| row.version)).try_collect())
+    }
+
+    fn absence_versions(&self, keys: &[Bytes]) -> Result<Vec<u64>> {
+        let local: Vec<_> = keys.iter().map(|key| self.local_absence_version(key)).collect::<Result<_>>()?;
+        if let Some(versions) = local.iter().copied().collect() {
+            return Ok(versions);
+        }
+        // A request also lets the log reach the expiry of a row that has expired by the round's clock.
+        self.has_remote_reads.set(true);
+        let ask = |(key, local): (Bytes, Option<u64>)| async move {
+            let version = match local {
+                None => self.briefly().absence_version(&key).await.map_err(|_| CommandError::Unreadable)?,
+                known => known,
+            };
+            Ok(version.unwrap_or_else(|| rand::random_range(1..=u64::MAX)))
+        };
+        self.wait(stream::iter(keys.iter().cloned().zip(local)).map(ask).buffered(READS_AT_ONCE).try_collect())
+    }
+
+    fn reserve_all_keys(&self) {
+        if self.database.conflicts > 0 {
+            let _ = self.wait(async {
+                self.briefly().reserve_all_keys().await;
+                await_writes_in_flight(&self.database).await;
+                Ok(())
+            });
+        }
     }
 
     fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)> {

@@ -51,6 +51,10 @@ impl Rows for OneKeyRows {
         self.rows.reserve_memory(bytes)
     }
 
+    fn absence_versions(&self, keys: &[Bytes]) -> Result<Vec<u64>> {
+        self.rows.absence_versions(keys)
+    }
+
     fn keys(&self, _: &Among, _: Option<&Position>, _: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
         Err(CommandError::Unreadable)
     }

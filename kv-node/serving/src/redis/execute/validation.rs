@@ -21,7 +21,7 @@ use kv_proto::limits::BATCH_OPERATIONS_MAX;
 use kv_raft::data_engine::ReadKeys;
 use kv_raft::replica::ReadMode;
 use kv_values::round::ExecutionRound;
-use kv_values::rows::{Batch, is_script};
+use kv_values::rows::{Batch, Fence, is_script};
 use tokio::time::{timeout, timeout_at};
 
 use super::rows::{LocalReplica, READ_TIMEOUT, READS_AT_ONCE};
@@ -59,6 +59,18 @@ pub(super) async fn validate(
         }
     }
     validate_by_requests(database, &round.batch).await
+}
+
+/// Returns whether no absent key that a transaction watched has been written. A version that is unchanged after the
+/// round was validated was unchanged at that instant too.
+pub(super) async fn validate_absences(database: &Database, batch: &Batch) -> Result<bool, RoundFailure> {
+    let is_unchanged = |fence: Fence| async move {
+        let Fence::StillAbsent { key, version } = fence else { return Ok(true) };
+        Ok(database.absence_version(&key).await? == Some(version))
+    };
+    let all =
+        stream::iter(batch.fences.clone()).map(is_unchanged).buffer_unordered(READS_AT_ONCE).try_all(future::ready);
+    all.await.map_err(|_: ServiceError| RoundFailure::Unread)
 }
 
 /// Returns whether this node still leads the shard, or `None` if it does but the shard may have changed since the view.

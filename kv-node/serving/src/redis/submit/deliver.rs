@@ -1,8 +1,8 @@
 //! Sends a batch of Redis jobs to its shard's leader, and retries until it gets a response or times out.
 //!
 //! Invariants:
-//! - A job batch gets a name (its idempotency key) before it first leaves this node, and keeps it in all later
-//!   attempts, including local ones.
+//! - A job batch gets a name (its idempotency key) and an expiry before it first leaves this node, and keeps both in all
+//!   later attempts, including local ones.
 //! - After an attempt with an unknown outcome, the batch is marked as a repeat, and any final error has an unknown
 //!   outcome.
 //!
@@ -32,7 +32,7 @@ use super::Submitter;
 use crate::redis::database::check_level;
 use crate::redis::execute::JobResponses;
 use crate::redis::large_messages::{self, LargeMessages};
-use crate::redis::{LARGE_JOB_TIMEOUT, unknown};
+use crate::redis::{LARGE_JOB_TIMEOUT, job_batch_expiry, unknown};
 
 /// The delay after a failure that no change of leader explains.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
@@ -99,7 +99,8 @@ impl Submitter {
                 Some((RoutePlan::Forward { node, address }, shard)) => {
                     if job_batch.name.is_none() {
                         let name = job_batch_name(slot_of(&job_batch), &[&rand::random::<u128>().to_be_bytes()]);
-                        Arc::make_mut(&mut job_batch).name = Some(name);
+                        let unnamed = Arc::make_mut(&mut job_batch);
+                        (unnamed.name, unnamed.expires) = (Some(name), Some(job_batch_expiry(self.shared())));
                     }
                     let mut last_seen = Instant::now();
                     let sent = last_seen;
@@ -155,6 +156,7 @@ impl Submitter {
             jobs: job_batch.jobs.clone(),
             bundle: job_batch.name.clone().unwrap_or_default(),
             is_repeat: job_batch.is_repeat,
+            expires_ms: job_batch.expires.unwrap_or(0),
         };
         let request = large_messages::request(request.encoded_len(), timed(request, left + LARGE_JOB_TIMEOUT));
         let mut leader = RedisPeerServiceClient::new(LargeMessages(channel)).max_decoding_message_size(usize::MAX);

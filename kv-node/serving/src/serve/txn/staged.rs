@@ -59,7 +59,7 @@ enum Failure {
 
 impl Server {
     /// Commits a batch of any size with this node's permissions, and returns its commit timestamp, or `None` if a
-    /// condition did not hold. The batch must have no range conditions. It is not deduplicated, so it must not be sent
+    /// condition did not hold. Its only range condition may be one `no_other_heads`. It is not deduplicated, so it must not be sent
     /// again after an unknown outcome.
     pub async fn commit_staged(
         &self,
@@ -102,7 +102,13 @@ impl Server {
         let view = self.shared.view.load_full();
         let header = validate::header_of(&batch.header);
         let space = self.shared.routing(&view).space(header)?;
-        let parts = parts::divide(batch, |key| space.encode(key), |key| Some(view.shard_of_key(key)?.id()))?;
+        let mut heads = Vec::new();
+        for (position, condition) in batch.conditions.iter().enumerate() {
+            if let Some(range) = requests::range_of(condition, &space, position)? {
+                heads = requests::parts::by_shard(range, &self.shared.routing(&view))?;
+            }
+        }
+        let parts = parts::divide(batch, &heads, |key| space.encode(key), |key| Some(view.shard_of_key(key)?.id()))?;
         let shards: Vec<_> = parts.iter().map(|(shard, _)| *shard).collect();
         let participants = encode_participants(&[&shards[..], &[STAGED_MARKER]].concat());
         // The client id already distinguishes the attempts, so the name adds only the expiry.

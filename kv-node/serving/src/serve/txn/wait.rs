@@ -29,7 +29,7 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1::TransactionStep;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::timestamp::Timestamp;
-use kv_raft::command::{Command, Expected};
+use kv_raft::command::Command;
 use kv_raft::data_engine::WaiterGuard;
 use kv_raft::metrics::LockWaiter;
 use kv_raft::replica::LockRelease;
@@ -309,7 +309,7 @@ fn read_set(request: &Request, keys: &Keys) -> ReadSet {
     let mut reads = ReadSet::default();
     for condition in requests::changes(request, keys).into_iter().flat_map(|(conditions, _)| conditions) {
         let key = Bytes::copy_from_slice(condition.key);
-        if let Expected::NoOthers(before) = condition.expected {
+        if let Some(before) = condition.expected.range_end() {
             reads.ranges.extend(KeyRange::new(key, Bytes::copy_from_slice(before)));
         } else {
             reads.keys.insert(key);

@@ -86,7 +86,7 @@ impl Serve for Answered {
         let value = self.value.clone();
         let entry =
             Some(kv_proto::pb::v1::KeyValue { key: "k".into(), value, commit_timestamp: 1, ..Default::default() });
-        let served = Ok((Response::Get(GetResponse { header: None, entry }), ()));
+        let served = Ok((Response::Get(GetResponse { header: None, entry, absence_version: 0 }), ()));
         if self.even_go_on && number.is_multiple_of(2) {
             ControlFlow::Continue(std::future::ready(served))
         } else {
@@ -178,7 +178,7 @@ async fn every_message_fits_the_default_limit_of_clients() {
         let Request::Get(get) = request else { panic!("only gets") };
         let value = vec![0; if get.key == "2" { largest } else { GATHERED_BYTES - 100 }].into();
         let entry = Some(kv_proto::pb::v1::KeyValue { key: get.key, value, commit_timestamp: 1, ..Default::default() });
-        Ok((Response::Get(GetResponse { header: None, entry }), ()))
+        Ok((Response::Get(GetResponse { header: None, entry, absence_version: 0 }), ()))
     };
     let inbound = futures::stream::iter([message((1..=3).map(get))]);
     let look = async {

@@ -76,6 +76,7 @@ export interface ReadOptions {
   consistency: Consistency;
   maxStalenessMs: bigint;
   snapshotTimestamp: bigint;
+  tracksAbsence: boolean;
 }
 
 export interface KeyValue {
@@ -110,6 +111,7 @@ export interface GetRequest {
 export interface GetResponse {
   header: ResponseHeader | undefined;
   entry: KeyValue | undefined;
+  absenceVersion: bigint;
 }
 
 export interface PutRequest {
@@ -174,6 +176,9 @@ export interface Condition {
     | { $case: "exists"; value: boolean }
     | { $case: "noOthersBefore"; value: Buffer }
     | { $case: "sealedAs"; value: Buffer }
+    | { $case: "absenceVersion"; value: bigint }
+    | { $case: "absentUntilMs"; value: bigint }
+    | { $case: "noOtherHeads"; value: KeptRange }
     | undefined;
 }
 
@@ -1003,7 +1008,7 @@ export const ResponseHeader: MessageFns<ResponseHeader> = {
 };
 
 function createBaseReadOptions(): ReadOptions {
-  return { consistency: 0, maxStalenessMs: 0n, snapshotTimestamp: 0n };
+  return { consistency: 0, maxStalenessMs: 0n, snapshotTimestamp: 0n, tracksAbsence: false };
 }
 
 export const ReadOptions: MessageFns<ReadOptions> = {
@@ -1022,6 +1027,9 @@ export const ReadOptions: MessageFns<ReadOptions> = {
         throw new globalThis.Error("value provided for field message.snapshotTimestamp of type uint64 too large");
       }
       writer.uint32(24).uint64(message.snapshotTimestamp);
+    }
+    if (message.tracksAbsence !== false) {
+      writer.uint32(32).bool(message.tracksAbsence);
     }
     return writer;
   },
@@ -1061,6 +1069,14 @@ export const ReadOptions: MessageFns<ReadOptions> = {
             }
 
             message.snapshotTimestamp = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.tracksAbsence = reader.bool();
             continue;
           }
         }
@@ -1448,7 +1464,7 @@ export const GetRequest: MessageFns<GetRequest> = {
 };
 
 function createBaseGetResponse(): GetResponse {
-  return { header: undefined, entry: undefined };
+  return { header: undefined, entry: undefined, absenceVersion: 0n };
 }
 
 export const GetResponse: MessageFns<GetResponse> = {
@@ -1458,6 +1474,12 @@ export const GetResponse: MessageFns<GetResponse> = {
     }
     if (message.entry !== undefined) {
       KeyValue.encode(message.entry, writer.uint32(18).fork()).join();
+    }
+    if (message.absenceVersion !== 0n) {
+      if (BigInt.asUintN(64, message.absenceVersion) !== message.absenceVersion) {
+        throw new globalThis.Error("value provided for field message.absenceVersion of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.absenceVersion);
     }
     return writer;
   },
@@ -1489,6 +1511,14 @@ export const GetResponse: MessageFns<GetResponse> = {
             }
 
             message.entry = KeyValue.decode(reader, reader.uint32());
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.absenceVersion = reader.uint64() as bigint;
             continue;
           }
         }
@@ -2171,6 +2201,21 @@ export const Condition: MessageFns<Condition> = {
       case "sealedAs":
         writer.uint32(50).bytes(message.expected.value);
         break;
+      case "absenceVersion":
+        if (BigInt.asUintN(64, message.expected.value) !== message.expected.value) {
+          throw new globalThis.Error("value provided for field message.expected.value of type uint64 too large");
+        }
+        writer.uint32(56).uint64(message.expected.value);
+        break;
+      case "absentUntilMs":
+        if (BigInt.asUintN(64, message.expected.value) !== message.expected.value) {
+          throw new globalThis.Error("value provided for field message.expected.value of type uint64 too large");
+        }
+        writer.uint32(64).uint64(message.expected.value);
+        break;
+      case "noOtherHeads":
+        KeptRange.encode(message.expected.value, writer.uint32(74).fork()).join();
+        break;
     }
     return writer;
   },
@@ -2234,6 +2279,30 @@ export const Condition: MessageFns<Condition> = {
             }
 
             message.expected = { $case: "sealedAs", value: Buffer.from(reader.bytes()) };
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.expected = { $case: "absenceVersion", value: reader.uint64() as bigint };
+            continue;
+          }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.expected = { $case: "absentUntilMs", value: reader.uint64() as bigint };
+            continue;
+          }
+          case 9: {
+            if (tag !== 74) {
+              break;
+            }
+
+            message.expected = { $case: "noOtherHeads", value: KeptRange.decode(reader, reader.uint32()) };
             continue;
           }
         }

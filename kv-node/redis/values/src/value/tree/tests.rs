@@ -27,7 +27,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 fn stored(collection: Collection, memory: &Memory) -> Collection {
     let mut edits = Vec::new();
     let head = Value::Collection(Box::new(collection)).encode(&mut edits);
-    assert!(memory.commit(&Batch { conditions: Vec::new(), edits }));
+    assert!(memory.commit(&Batch { edits, ..Batch::default() }));
     let Ok(Value::Collection(read)) = Value::decode(head, &RowSource::new(Rc::new(memory.clone()))) else { panic!() };
     *read
 }
@@ -84,7 +84,7 @@ fn a_page_of_a_later_version_is_not_used_with_an_earlier_head() {
     (0..500).for_each(|_| value.main.insert_at(0, (Bytes::new(), "old".into())).unwrap());
     let mut edits = Vec::new();
     let head = Value::Collection(Box::new(value)).encode(&mut edits);
-    memory.commit(&Batch { conditions: Vec::new(), edits });
+    memory.commit(&Batch { edits, ..Batch::default() });
     let read = || {
         let Ok(Value::Collection(read)) = Value::decode(head.clone(), &RowSource::new(Rc::new(memory.clone()))) else {
             panic!()
