@@ -1,4 +1,4 @@
-//! Linearizability checkers for banks, counters, queues, locks and key ranges.
+//! Linearizability checkers for banks, counters, queues, jobs, locks and key ranges.
 //!
 //! Each checker looks for the few anomalies of its data type instead of searching for a linearization. Callers leave
 //! operations that were certainly not applied out of the history. An operation of unknown outcome never completes: it
@@ -6,6 +6,7 @@
 
 pub mod bank;
 pub mod counter;
+pub mod jobs;
 pub mod lock;
 pub mod queue;
 pub mod range;

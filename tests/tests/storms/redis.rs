@@ -1,11 +1,12 @@
-//! Redis counters, lists, streams and locks are linearizable in a storm, and transfers between accounts are atomic. The
-//! clients use the crate `redis`, and never resend a command with an unknown outcome.
+//! Redis counters, lists, streams and locks are linearizable in a storm, transfers between accounts are atomic, and no
+//! two workers take one job. The clients never resend a command with an unknown outcome.
 //!
 //! `TEST_SEED=SEED` repeats a storm.
 //!
 //! Not here: the comparison of each command with a real Redis, and whole applications (tests/redis).
 
 mod cluster_port;
+mod jobs;
 mod large;
 mod splits;
 
@@ -16,7 +17,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kv_checkers::objects::{Timed, UNKNOWN, answered, counter, lock, queue};
+use kv_checkers::objects::{self, Timed, UNKNOWN, answered, counter, lock, queue};
 use kv_tests::campaign::Campaign;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::data_files;
@@ -31,6 +32,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use redis::{Cmd, Connection, RedisError, RedisResult, Script, cmd};
 use serde_json::json;
+use tokio::task::JoinSet;
 
 /// The fewest operations on each object that make its check meaningful.
 const OPERATIONS_MIN: usize = 10;
@@ -66,6 +68,7 @@ struct Observations {
     list: Mutex<Vec<Timed<queue::Call>>>,
     stream: Mutex<Vec<Timed<queue::Call>>>,
     lock: Mutex<Vec<Timed<u64>>>,
+    jobs: Mutex<Vec<Timed<u64>>>,
     sums: Mutex<Vec<i64>>,
     violations: Mutex<Vec<String>>,
     elements: AtomicU64,
@@ -74,14 +77,15 @@ struct Observations {
 }
 
 impl Observations {
-    /// How many operations were answered on the counter, the list, the stream, the lock and the accounts.
-    fn counts(&self) -> [usize; 5] {
+    /// How many operations were answered on the counter, the list, the stream, the lock, the accounts and the jobs.
+    fn counts(&self) -> [usize; 6] {
         [
             answered(&self.counter.lock()),
             answered(&self.list.lock()),
             answered(&self.stream.lock()),
             self.lock.lock().len(),
             self.sums.lock().len(),
+            self.jobs.lock().len(),
         ]
     }
 }
@@ -333,6 +337,8 @@ async fn run_storm(port: Port, length: Duration) -> Result<()> {
         })
     };
     let clients: Vec<_> = (1..).zip(steps).map(work).collect();
+    let workers: JoinSet<_> =
+        (1..=2).map(|number| jobs::work(number, addresses.clone(), Arc::clone(&seen), seed)).collect();
     let storm_result = match port {
         Port::Ordinary => storm::inject_faults(&mut cluster, &schedule, &mut campaign).await.map(|_| 0),
         Port::Cluster => splits::weather(&mut cluster, &schedule, &mut campaign).await,
@@ -347,6 +353,7 @@ async fn run_storm(port: Port, length: Duration) -> Result<()> {
     }
     seen.is_over.store(true, Ordering::Relaxed);
     let new_shards = storm_result?;
+    workers.join_all().await;
     let mut last = client(0);
     tokio::task::block_in_place(|| {
         clients.into_iter().for_each(|client| client.join().expect("a client panicked"));
@@ -370,7 +377,9 @@ fn judge(seen: &Observations, campaign: &mut Campaign) -> Result<()> {
     let done = seen.counts();
     let (counted, list, stream, held, sums) =
         (seen.counter.lock(), seen.list.lock(), seen.stream.lock(), seen.lock.lock(), seen.sums.lock());
-    for (checker, operations) in ["counter", "queue", "queue", "lock", "account_sums"].into_iter().zip(done) {
+    for (checker, operations) in
+        ["counter", "queue", "queue", "lock", "account_sums", "redis_jobs"].into_iter().zip(done)
+    {
         campaign.judged_by(checker, operations);
     }
     let wrong_sums = sums.iter().filter(|sum| **sum != 0).map(|sum| format!("accounts that sum to {sum}")).collect();
@@ -380,6 +389,7 @@ fn judge(seen: &Observations, campaign: &mut Campaign) -> Result<()> {
         queue::judge(&stream),
         lock::judge(&held),
         wrong_sums,
+        objects::jobs::judge(&seen.jobs.lock()),
         seen.violations.lock().clone(),
     ];
     campaign.count_violations(found.iter().map(Vec::len).sum());

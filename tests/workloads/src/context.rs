@@ -138,9 +138,15 @@ impl Context {
         self.main_recorder().now()
     }
 
+    /// Returns whether the cluster has reached a feature level.
+    #[must_use]
+    pub fn has_level(&self, level: u32) -> bool {
+        self.environment.feature_level() >= level
+    }
+
     /// Waits until the cluster has reached a feature level.
     pub async fn await_level(&self, level: u32) {
-        while self.environment.feature_level() < level {
+        while !self.has_level(level) {
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -17,6 +17,7 @@ pub mod environment;
 pub mod transactions;
 pub mod watcher;
 pub mod etcd;
+pub mod redis_jobs;
 pub mod resp;
 pub mod node_client;
 pub mod calls;

@@ -1,19 +1,21 @@
-//! Redis clients: strings, collections, MULTI/EXEC, WATCH and staged writes on registers, a counter and a queue.
+//! Redis clients: strings, collections, MULTI/EXEC, WATCH and staged writes on registers, a counter and a queue, and
+//! workers that take jobs from keys that come and go.
 //!
 //! Half of the seeds also back the database up and restore it as another. The restored registers and counter are judged
 //! as reads that lasted as long as the backup, so they must be whole and hold every write acknowledged before it.
 //!
 //! Not here: scripts, blocking commands, channels and the cluster port, which only tests with real processes cover.
 
+mod jobs;
 mod client;
 mod registers;
 mod connection;
 
 use anyhow::Result;
-use futures::future::{join, join_all};
+use futures::future::{join_all, join3};
 use kv_checkers::history::History;
 use kv_checkers::linearizability;
-use kv_checkers::objects::{answered, counter, queue};
+use kv_checkers::objects::{self, answered, counter, queue};
 use kv_checkers::statistics::Statistics;
 use kv_proto::levels::REDIS;
 use kv_workloads::context::{Context, Judgement};
@@ -26,6 +28,9 @@ use crate::world::World;
 
 const CLIENTS: u64 = 3;
 
+/// The processes that take jobs. Lower numbers belong to the clients and the final readers.
+const WORKERS: [u64; 2] = [CLIENTS + 2, CLIENTS + 3];
+
 /// The name of the optional part that backs up a database and restores it.
 pub(super) const BACKUP: &str = "redis/backup";
 
@@ -36,7 +41,8 @@ pub(super) fn draws_backup(plan: &Plan) -> bool {
 pub(super) async fn run(context: Context, world: World) -> Result<Judgement> {
     context.await_level(REDIS).await;
     let load = join_all((0..CLIENTS).map(|process| Client::new(&context, &world, process, 0).run()));
-    let (mut histories, restored) = join(load, read_backup(&context, &world)).await;
+    let workers = join_all(WORKERS.map(|process| jobs::work(&context, &world, process)));
+    let (mut histories, taken, restored) = join3(load, workers, read_backup(&context, &world)).await;
     let restored = restored?;
     let restores = usize::from(restored.is_some());
     histories.extend(restored);
@@ -46,6 +52,9 @@ pub(super) async fn run(context: Context, world: World) -> Result<Judgement> {
     last.drain().await;
     histories.push(last.into_histories());
     let mut judgement = judge(&histories);
+    let taken = taken.concat();
+    judgement.violations.extend(objects::jobs::judge(&taken));
+    judgement.checkers.insert("redis_jobs", taken.len());
     judgement.checkers.insert("restored_redis", restores);
     Ok(judgement)
 }

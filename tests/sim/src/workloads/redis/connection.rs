@@ -63,7 +63,7 @@ impl Connection {
     }
 
     /// Returns the reply to the last command.
-    async fn send(&mut self, commands: &[&str]) -> Result<Reply, Failure> {
+    pub(super) async fn send(&mut self, commands: &[&str]) -> Result<Reply, Failure> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => timeout(CONNECT_TIMEOUT, self.connect()).await.ok().flatten().ok_or(Failure::NotApplied)?,
