@@ -276,11 +276,12 @@ impl Store {
         &self.write_buffer
     }
 
-    /// Returns the memory budget of the change buffers.
+    /// Returns the versions of the absent keys that are watched on this node.
     pub(crate) fn absences(&self) -> &AbsenceTable {
         &self.absences
     }
 
+    /// Returns the memory budget of the change buffers.
     pub(crate) fn change_buffer_budget(&self) -> &Arc<ChangeBufferBudget> {
         &self.change_buffer_budget
     }

@@ -16,7 +16,8 @@
 //! - lease owners: `lease.USER=MILLIS` creates a user's leases, and `own.K=USER` and `own_or_unowned.K=USER` require
 //!   that owner.
 //!
-//! `pass seconds=N` makes the leader write once per second for N seconds.
+//! `pass seconds=N` makes the leader write once per second for N seconds. `pages SLOT=N` stores N rows that are not
+//! Redis heads under a slot prefix of six bytes.
 //!
 //! The script's shard is shard 1. The steps of a cross-shard transaction take the same arguments: `prepare` with
 //! `shards=PRIMARY/OTHER` and optionally `latest=MILLIS`; `inquire`; `finish`, which aborts unless it has
@@ -37,6 +38,7 @@ use bytes::Bytes;
 use goldenscript::{Argument, Context};
 use kv_proto::ids::{ClientId, LeaseId, Sequence, ShardId};
 use kv_proto::key_range::KeyRange;
+use kv_proto::redis_rows::HEADS_END;
 use kv_proto::timestamp::Timestamp;
 
 use self::notation::{mark, parse_participants, parse_stamp, stamp, until};
@@ -348,6 +350,7 @@ impl goldenscript::Runner for Model {
                 out
             })),
             "pass" => self.pass(&command.args),
+            "pages" => self.store_pages(&command.args),
             "clients" => Ok(format!("{}\n", self.sessions.len())),
             other => Err(format!("unknown command {other}").into()),
         }
@@ -355,6 +358,15 @@ impl goldenscript::Runner for Model {
 }
 
 impl Model {
+    fn store_pages(&mut self, arguments: &[Argument]) -> Result<String, Box<dyn Error>> {
+        let [Argument::KeyValue(slot, count)] = arguments else { return Err("pages takes SLOT=N".into()) };
+        for number in 0..count.parse::<u8>()? {
+            let key = [slot.as_bytes(), HEADS_END, &[number]].concat();
+            self.keys.insert(key, (VersionHeader::new(self.last_commit, Lifetime::Never), Vec::new()));
+        }
+        Ok(String::new())
+    }
+
     fn pass(&mut self, arguments: &[Argument]) -> Result<String, Box<dyn Error>> {
         let [Argument::KeyValue(name, value)] = arguments else { return Err("pass takes seconds=N".into()) };
         if name != "seconds" {

@@ -12,7 +12,11 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use anyhow::{Context as _, Result, ensure};
 use kv_client::{Client, TimeToLive};
 use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
+use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
+use kv_proto::pb::redis::v1::{Command, EvaluateRequest, Job};
 use kv_proto::pb::v1 as pb;
+use kv_proto::redis_rows::Sort;
+use kv_proto::slot::Slot;
 use kv_proto::timestamp::Timestamp;
 use kv_tests::clients::admin::Admin;
 use kv_tests::clients::kvctl::{expect, kvctl};
@@ -347,5 +351,38 @@ async fn a_redis_key_keeps_its_ttl_in_an_encrypted_shard_whose_timestamps_are_ah
     expect(&endpoints, &["redis", "SET", "key", "v", "EX", &TTL.as_secs().to_string()], 0).await?;
     let left: i64 = expect(&endpoints, &["redis", "TTL", "key"], 0).await?.stdout.trim().parse()?;
     ensure!(left.abs_diff(TTL.as_secs().cast_signed()) < TOLERANCE.as_secs(), "the key has a TTL of {left} s");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forwarded_redis_write_is_applied_once_in_a_shard_whose_timestamps_are_ahead() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let mut cluster = Cluster::start(Settings::default().nodes(1)).await?;
+    let endpoints = cluster.endpoints();
+    expect(&endpoints, &["keyspace", "create", "redis0", "--shards", "1"], 0).await?;
+    boot(&mut cluster, 1, DAY_MS, directory.path()).await?;
+    cluster.ready().await?;
+    expect(&endpoints, &["redis", "SET", "count", "0"], 0).await?;
+    clock::step(directory.path())?;
+    wait::until("doctor to name the keyspace", HANG_TIMEOUT, || async {
+        ensure!(!timestamps_ahead(&endpoints).await?.is_empty(), "doctor reports no shard");
+        Ok(())
+    })
+    .await?;
+
+    // The request is what a node with the right time sends to the leader.
+    let request = EvaluateRequest {
+        shard_id: cluster.admin().await?.first_shard("redis0").await?,
+        timeout_ms: 10_000,
+        jobs: vec![Job { commands: vec![Command { words: vec!["INCR".into(), "count".into()] }], ..Job::default() }],
+        bundle: Sort::Answers.key(Slot::of(b"count"), &[b"forwarded".as_slice()]),
+        expires_ms: u64::try_from(UNIX_EPOCH.elapsed()?.as_millis())? + 180_000,
+        ..EvaluateRequest::default()
+    };
+    let mut leader = RedisPeerServiceClient::new(raw::channel(&endpoints[0]).await?);
+    leader.evaluate(request.clone()).await?;
+    leader.evaluate(request).await?;
+    let count: i64 = expect(&endpoints, &["redis", "INCR", "count"], 0).await?.stdout.trim().parse()?;
+    ensure!(count == 2, "the forwarded write was applied {} times", count - 1);
     cluster.finish().await
 }

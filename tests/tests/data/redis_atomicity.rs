@@ -74,7 +74,7 @@ async fn watch_notices_every_write_that_leaves_a_key_as_it_was() -> Result<()> {
     let (cluster, addresses) = start(1).await?;
     let mut watcher = Connection::open(&addresses[0]).await?;
     let mut rival = Connection::open(&addresses[0]).await?;
-    let cases: [(&str, &[&str]); 9] = [
+    let cases: [(&str, &[&str]); 10] = [
         ("DEL {a}k", &["SET {a}k 1", "DEL {a}k"]),
         ("DEL {a}k", &["MULTI; RPUSH {a}k 1; LPOP {a}k; EXEC"]),
         ("DEL {a}k", &["MULTI; SET {b}x 1; SET {a}k 1; DEL {a}k; EXEC"]),
@@ -84,6 +84,7 @@ async fn watch_notices_every_write_that_leaves_a_key_as_it_was() -> Result<()> {
         ("SET {a}k 1", &["SET {a}k 1"]),
         ("DEL {a}k; HSET {a}k f 1", &["HSET {a}k f 1"]),
         ("DEL {a}k; HSET {a}k f 1", &["HINCRBY {a}k f 0"]),
+        ("DEL {a}k; RPUSH {a}k 1", &["LTRIM {a}k 0 -1"]),
     ];
     for (before, writes) in cases {
         for (watch, body) in [
@@ -99,8 +100,12 @@ async fn watch_notices_every_write_that_leaves_a_key_as_it_was() -> Result<()> {
             for write in writes {
                 rival.run(write).await?;
             }
-            // The key with a TTL must have expired.
-            while rival.run("EXISTS {a}k").await? != existed {}
+            wait::until("the key with a TTL to expire", HANG_TIMEOUT, || async {
+                let exists = Connection::open(&addresses[0]).await?.run("EXISTS {a}k").await?;
+                ensure!(exists == existed, "EXISTS returns {exists:?}");
+                Ok(())
+            })
+            .await?;
             ensure!(!watcher.exec(body).await?, "{body} ran after {watch} and {writes:?}");
         }
     }
@@ -140,6 +145,23 @@ async fn watch_notices_a_key_that_came_and_went_across_changes_of_its_shard() ->
         rival.run("DEL {a}k").await?;
         ensure!(!watcher.exec("SET {b}x 1").await?, "EXEC ran across the {event}");
     }
+    cluster.finish().await
+}
+
+/// The log of the shard that gave out the version never shows the writes.
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_notices_a_key_that_came_and_went_between_a_split_and_a_merge() -> Result<()> {
+    let (cluster, addresses) = start(1).await?;
+    let mut admin = cluster.admin().await?;
+    let mut watcher = Connection::open(&addresses[0]).await?;
+    let mut rival = Connection::open(&addresses[0]).await?;
+    let first = admin.first_shard("redis0").await?;
+    watcher.run("WATCH {b}k").await?;
+    admin.split_and_wait(first, "{b}").await?;
+    rival.run("SET {b}k 1").await?;
+    rival.run("DEL {b}k").await?;
+    admin.merge_and_wait(first).await?;
+    ensure!(!watcher.exec("SET {b}x 1").await?, "EXEC missed the writes in the other shard");
     cluster.finish().await
 }
 
@@ -257,8 +279,9 @@ async fn flushdb_in_a_transaction_commits_beside_clients_that_keep_creating_keys
     let is_over = AtomicBool::new(false);
     let create = async |tag: &str| {
         let mut connection = Connection::open(&addresses[0]).await?;
-        for number in (0..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-            connection.run(&format!("SET {tag}{number} 1")).await?;
+        // The keys are bounded, so that a slow flush does not make the next one slower.
+        for number in (0..16).cycle().take_while(|_| !is_over.load(Ordering::Relaxed)) {
+            connection.run(&format!("SET {tag}{number} 1; DEL {tag}{}", (number + 8) % 16)).await?;
         }
         anyhow::Ok(())
     };

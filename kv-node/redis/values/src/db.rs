@@ -62,6 +62,12 @@ pub struct Context {
     pub allows_removal: bool,
     /// Only the first job is evaluated.
     pub takes_one: bool,
+    /// A job that flushes the database gets a round of its own, so that other jobs do not share its conflicts.
+    pub isolates_flush: bool,
+    /// A job that flushes the database fails, because it has conflicted for so long that other jobs would time out.
+    pub refuses_flush: bool,
+    /// How far the timestamps of the shard are ahead of the clocks after a clock error, or 0.
+    pub clock_excess_ms: u64,
     /// The cluster is below feature level [`kv_proto::levels::LARGE_REDIS`].
     pub uses_old_formats: bool,
     /// The cluster is below feature level [`kv_proto::levels::REDIS_FENCES`].

@@ -24,6 +24,7 @@ use kv_resp::Reply;
 
 pub use self::deduplication::{
     JOB_BATCH_LIFETIME_MS, REPLY_RETENTION_MS, is_job_batch_name, job_batch_name, publication_claim,
+    publication_claim_key,
 };
 pub use self::reads::{CurrentRows, evaluate_reads};
 use crate::args::short_text;
@@ -320,6 +321,13 @@ fn attempt(
                 (Err(fault), false) => (Reply::error(text(fault)).into(), false),
                 (Err(fault), true) => return Ok(Attempt::Aborted { job: taken, refusal: text(fault) }),
             };
+            if context.isolates_flush && db.has_complete_listing() {
+                if taken > 0 {
+                    // The earlier jobs commit without the flush, which starts the next round.
+                    return Ok(Attempt::Aborted { job: taken, refusal: String::new() });
+                }
+                is_full = true;
+            }
             is_full |= began.elapsed() > ROUND_TIME_MAX;
             reply_bytes += answer.reply.bytes();
             own.push((answer, wrote));

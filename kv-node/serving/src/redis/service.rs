@@ -32,7 +32,8 @@ use kv_values::commands::find;
 use kv_values::errors::CommandError;
 use kv_values::limits::{ENTRY_BYTES_MAX, LARGE_REQUEST_BYTES, REQUEST_BYTES_MAX};
 use kv_values::round::{
-    JobBatch, JobResponse, REPLY_RETENTION_MS, job_batch_name, may_write, only_scans, publication_claim,
+    JOB_BATCH_LIFETIME_MS, JobBatch, JobResponse, REPLY_RETENTION_MS, job_batch_name, may_write, only_scans,
+    publication_claim, publication_claim_key,
 };
 use kv_values::rows::DATABASES;
 use tokio::sync::oneshot;
@@ -54,6 +55,9 @@ const EVALUATE_REQUEST_BYTES_MAX: usize = REQUEST_BYTES_MAX + MESSAGE_BYTES_MAX;
 
 /// Like the reply to a write, a reply up to this size is sent even if the memory account has no room.
 const SMALL_REPLY_BYTES: usize = 4 << 10;
+
+/// How often one attempt of an `Execute` sends its claim on the messages.
+const CLAIM_COMMITS_MAX: usize = 6;
 
 #[derive(Clone)]
 struct Api {
@@ -186,8 +190,8 @@ impl Api {
         }
     }
 
-    /// Publishes the messages of a request unless another of its attempts has claimed them. After an error, a retry can
-    /// still claim them.
+    /// Publishes the messages of a request unless another of its attempts has claimed them. They are published at
+    /// most once: they are lost if this node stops after its claim has committed, or never learns that it has.
     async fn publish_once(
         &self,
         database: u32,
@@ -196,18 +200,14 @@ impl Api {
         until: Instant,
     ) -> Result<(), ServiceError> {
         let Self { redis, frontend } = self.clone();
-        let retention_ms = Limit::TimeoutMultipleMs.of(REPLY_RETENTION_MS);
-        let claim = publication_claim(name, redis.shared().clock.millis_or_wall() + retention_ms);
+        let name = name.clone();
         let (done, published) = oneshot::channel();
         // A claim that commits must be followed by its messages, even if the client has stopped waiting.
         self.redis.tasks.spawn(async move {
-            let claimed = async {
-                redis.databases.open(database, until.max(Instant::now() + COMMAND_TIMEOUT)).await?.commit(claim).await
-            };
-            drop(done.send(match claimed.await {
-                Ok(None) => Ok(()),
+            drop(done.send(match claim_messages(&redis, database, &name, until).await {
+                Ok(false) => Ok(()),
                 Err(error) if !refuses_all_claims(&error) => Err(unknown(&error)),
-                Ok(Some(_)) | Err(_) => {
+                Ok(true) | Err(_) => {
                     frontend.publish(messages);
                     Ok(())
                 }
@@ -216,6 +216,36 @@ impl Api {
         let published = timeout_at(until, published).await.ok().and_then(Result::ok);
         published.unwrap_or_else(|| Err(deadline("propose", Outcome::Unknown)))
     }
+}
+
+/// Returns whether this attempt of a request has won the claim on its messages.
+async fn claim_messages(redis: &Redis, database: u32, name: &Bytes, until: Instant) -> Result<bool, ServiceError> {
+    let mut database = redis.databases.open(database, until.max(Instant::now() + COMMAND_TIMEOUT)).await?;
+    let token = Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes());
+    // The claim must last as long as the stored responses, which hold the messages.
+    let retention_ms =
+        Limit::TimeoutMultipleMs.of(REPLY_RETENTION_MS) + Limit::TimeoutMultipleMs.of(JOB_BATCH_LIFETIME_MS);
+    let mut expires = redis.shared().clock.millis_or_wall() + retention_ms;
+    let mut may_have_committed = false;
+    for _ in 0..CLAIM_COMMITS_MAX {
+        database.until = database.until.max(Instant::now() + COMMAND_TIMEOUT);
+        let committed = database.commit(publication_claim(name, token.clone(), expires)).await;
+        match committed {
+            // The timestamps of the shard are ahead of the clocks, so the claim has expired at once.
+            Ok(Some(commit)) if commit.millis() >= expires => expires = commit.millis() + retention_ms,
+            Ok(Some(_)) => return Ok(true),
+            Ok(None) if may_have_committed => {
+                let claim = database.get(&publication_claim_key(name)).await.map_err(|error| unknown(&error))?;
+                return Ok(claim.is_some_and(|claim| claim.value == token));
+            }
+            Ok(None) => return Ok(false),
+            // A read alone would not settle the outcome, because the claim could commit after it.
+            Err(error) if error.outcome() == Outcome::Unknown => may_have_committed = true,
+            Err(error) if may_have_committed && !refuses_all_claims(&error) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Err(deadline("propose", Outcome::Unknown))
 }
 
 /// Returns whether a database that cannot store a claim has refused it, as a standby does. It still delivers messages.

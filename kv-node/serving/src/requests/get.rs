@@ -26,7 +26,9 @@ impl Kind for GetRequest {
     }
 
     fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
-        touch(Verb::Read, KeyScope::Key(&self.key))
+        // The versions of absent keys share one bounded table, from which a client could evict those of other tenants.
+        let tracks_absence = self.read.is_some_and(|read| read.tracks_absence);
+        touch(Verb::Read, if tracks_absence { KeyScope::NodesOnly } else { KeyScope::Key(&self.key) })
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {

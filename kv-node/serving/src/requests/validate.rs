@@ -232,6 +232,9 @@ impl Violations {
         if read.max_staleness_ms != 0 && consistency != Consistency::Stale {
             self.add("read.max_staleness_ms", "is only for CONSISTENCY_STALE");
         }
+        if read.tracks_absence && !matches!(consistency, Consistency::Unspecified | Consistency::Linearizable) {
+            self.add("read.tracks_absence", "is only for CONSISTENCY_LINEARIZABLE");
+        }
         match (consistency, read.snapshot_timestamp) {
             (Consistency::Snapshot, 0) => self.add("read.snapshot_timestamp", "is required for CONSISTENCY_SNAPSHOT"),
             (Consistency::Snapshot, _) | (_, 0) => {}

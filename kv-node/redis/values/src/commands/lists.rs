@@ -105,7 +105,10 @@ fn trim(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let key = args.take()?;
     let first = args.integer()?;
     let last = args.integer()?;
-    let Some(list) = list(db, key)? else { return Ok(Reply::OK) };
+    let Some(collection) = db.collection(key, Kind::List)? else { return Ok(Reply::OK) };
+    // As in Redis, WATCH notices an LTRIM that removes nothing.
+    collection.touch();
+    let list = &mut collection.main;
     let kept = positions(first, last, list.len());
     list.remove_range(kept.end..list.len())?;
     list.remove_range(0..kept.start)?;

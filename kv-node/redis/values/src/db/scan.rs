@@ -15,7 +15,7 @@ use kv_proto::slot::{SLOTS, Slot};
 use rand::seq::IndexedRandom as _;
 
 use super::{Db, KeyState};
-use crate::errors::Result;
+use crate::errors::{CommandError, Result};
 use crate::rows::{self, Among, Position, head_key, user_key};
 
 /// The most keys fetched by one read.
@@ -33,6 +33,9 @@ const LARGE_SLOT_CANDIDATES: usize = 256;
 
 /// FLUSHDB lists this many keys at a time, so that it stops early in a database that is too large.
 const FLUSH_PAGE_KEYS: usize = 4000;
+
+const FLUSH_STARVED: &str =
+    "ERR FLUSHDB keeps conflicting with other writes, and nothing was changed: run it outside a transaction or script";
 
 /// The round has read every key of the database.
 pub(super) struct CompleteListing {
@@ -89,6 +92,9 @@ impl Db {
     /// Deletes all keys, and makes the round conflict with any key that is created before it commits.
     pub(crate) fn delete_all(&mut self) -> Result<()> {
         self.permit_all()?;
+        if self.context.refuses_flush {
+            return Err(CommandError::Abort(FLUSH_STARVED.to_owned()));
+        }
         self.source.rows.reserve_all_keys();
         // The commit must name every stored key, including those that the round has overwritten without a read.
         let blind = self.heads.iter().filter(|(_, state)| state.read.is_none());
@@ -109,6 +115,11 @@ impl Db {
             self.complete_listing = Some(CompleteListing { bookmark: row.map(|row| (key, Some(row.version))) });
         }
         Ok(())
+    }
+
+    /// Returns whether the round conflicts with any new key, because a job has flushed the database.
+    pub(crate) fn has_complete_listing(&self) -> bool {
+        self.complete_listing.is_some()
     }
 
     fn delete_listed(&mut self) -> Result<()> {

@@ -48,13 +48,19 @@ fn part(name: &Bytes, number: u16) -> Bytes {
     }
 }
 
-/// Returns a batch that commits only once for a name, until `expires`. Attempts that reach different nodes all get the
-/// same messages, and the one that commits this batch publishes them.
+/// Returns the row that holds the token of a [`publication_claim`].
 #[must_use]
-pub fn publication_claim(name: &Bytes, expires: u64) -> Batch {
+pub fn publication_claim_key(name: &Bytes) -> Bytes {
     // No part of the responses has this number.
-    let key = part(name, u16::MAX);
-    let edits = vec![Edit { key: key.clone(), value: Some(Bytes::new()), expires: Some(expires) }];
+    part(name, u16::MAX)
+}
+
+/// Returns a batch that commits only once for a name, until `expires`. Attempts that reach different nodes all get the
+/// same messages, and the one that commits this batch publishes them. `token` identifies that attempt.
+#[must_use]
+pub fn publication_claim(name: &Bytes, token: Bytes, expires: u64) -> Batch {
+    let key = publication_claim_key(name);
+    let edits = vec![Edit { key: key.clone(), value: Some(token), expires: Some(expires) }];
     Batch { conditions: vec![(key, None)], fences: Vec::new(), edits }
 }
 
@@ -82,6 +88,8 @@ pub(super) fn store(job_batch: &JobBatch, answers: &[(JobResponse, bool)], conte
     if !job_batch.is_repeat && !answers.iter().any(|(_, wrote)| *wrote) {
         return;
     }
+    // The log compares the expiry with commit timestamps, which a clock error can leave far ahead.
+    let expires = job_batch.expires.map(|expires| expires.saturating_add(context.clock_excess_ms));
     let mut kept = vec![Default::default(); job_batch.jobs.len()];
     let mut writers = HashSet::new();
     for ((job, (answer, wrote)), entry) in job_batch.jobs.iter().zip(answers).zip(&mut kept).rev() {
@@ -93,14 +101,16 @@ pub(super) fn store(job_batch: &JobBatch, answers: &[(JobResponse, bool)], conte
     // Older builds know only the longer size, which an encrypted keyspace refuses.
     let row_bytes = if context.uses_old_formats { VALUE_BYTES_MAX } else { ROW_BYTES_MAX };
     let mut rest = Bytes::from(EvaluateResponse { answers: kept }.encode_to_vec());
-    match job_batch.expires.filter(|_| !context.lacks_fences) {
+    match expires.filter(|_| !context.lacks_fences) {
         Some(expires) => batch.fences.push(Fence::AbsentUntil { key: part(name, 0), expires }),
         None => batch.conditions.push((part(name, 0), None)),
     }
-    let retained_until = context.now + context.reply_retention_ms.unwrap_or(REPLY_RETENTION_MS);
+    let retention_ms = context.reply_retention_ms.unwrap_or(REPLY_RETENTION_MS);
+    // A client may retry `Execute`, which is always a repeat, for the whole retention. Each retry has a new expiry.
+    let retry_window_ms = if job_batch.is_repeat { retention_ms } else { 0 };
     // The sender's clock may be ahead.
-    let retained_until =
-        job_batch.expires.map_or(retained_until, |expires| retained_until.max(expires.saturating_add(1)));
+    let after_last_commit = expires.map_or(0, |expires| expires.saturating_add(retry_window_ms + 1));
+    let retained_until = after_last_commit.max(context.now + retention_ms);
     for number in 0..u16::MAX {
         let value = rest.split_to(rest.len().min(row_bytes));
         let is_last = value.len() < row_bytes;

@@ -167,6 +167,34 @@ fn a_round_conflicts_with_a_key_that_comes_and_goes_or_appears_before_its_commit
 }
 
 #[test]
+fn a_flush_that_conflicts_gets_its_own_round_and_fails_alone() {
+    let memory = Memory::default();
+    let isolated = Context { isolates_flush: true, ..Context::default() };
+    let answered = |lines: &[&str]| memory.round(&[job_batch(lines)], &isolated).iter().flatten().flatten().count();
+    assert_eq!(answered(&["SET a 1", "SET b 1", "FLUSHDB", "SET c 1"]), 2);
+    assert_eq!(memory.run("EXISTS a b"), Reply::Integer(2));
+    assert_eq!(answered(&["FLUSHDB", "SET c 1"]), 1);
+
+    memory.run("SET a 1");
+    let refused = Context { refuses_flush: true, ..Context::default() };
+    let answers = memory.round(&[job_batch(&["FLUSHDB", "SET b 1"])], &refused);
+    assert!(matches!(answers[0][0].as_ref().unwrap().reply, Reply::Error(_)));
+    assert_eq!(memory.run("EXISTS a b"), Reply::Integer(2));
+}
+
+#[test]
+fn stored_responses_outlive_the_expiry_of_the_last_retry_of_a_client() {
+    let memory = Memory::default();
+    let attempt = |sent: u64, now: u64| {
+        let retry = JobBatch { is_repeat: true, expires: Some(sent + JOB_BATCH_LIFETIME_MS), ..named(&["INCR a"]) };
+        memory.round(&[retry], &Context { now, ..Context::default() });
+    };
+    attempt(0, 0);
+    attempt(REPLY_RETENTION_MS, REPLY_RETENTION_MS + JOB_BATCH_LIFETIME_MS);
+    assert_eq!(memory.run("INCR a"), Reply::Integer(2));
+}
+
+#[test]
 fn a_job_batch_expires_before_its_stored_responses() {
     let memory = Memory::default();
     let rows: Rc<dyn Rows> = Rc::new(memory.clone());

@@ -246,6 +246,8 @@ impl Executor {
             }
             None => self.round_time(local.as_ref()).map_err(RoundFailure::Failed)?,
         };
+        let excess = self.shared().clock.excess(Timestamp::from_millis(context.now));
+        context.clock_excess_ms = excess.map_or(0, |excess| excess.as_millis() as u64);
         let threads = if queue_id.shard.is_queued() { &self.queue_threads } else { &self.unqueued_threads };
         let needs_validation = snapshot.is_none() && !jobs().all(round::only_scans);
         let is_fast = local.is_some() && jobs().all(round::is_fast);
@@ -319,6 +321,12 @@ fn apply_plan(plan: &AttemptPlan, context: &mut Context, database: &mut Database
     context.allows_removal = matches!(plan.writes, WriteMode::OnlyRemovals(_));
     context.takes_one = plan.takes_one;
     context.is_last_try = plan.is_last_try;
+    context.isolates_flush = plan.conflicts > 0 && !context.lacks_fences;
+    // The other half of the time is for the jobs that wait behind the flush.
+    context.refuses_flush = context.isolates_flush
+        && plan.conflicts > 1
+        && plan.is_last_try
+        && database.until < Instant::now() + COMMAND_TIMEOUT / 2;
     database.uses_disk_reserve = context.allows_removal;
     database.conflicts = plan.conflicts;
 }
