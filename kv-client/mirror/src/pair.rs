@@ -15,9 +15,8 @@ use kv_backup::keyspaces::tenants_of;
 use kv_backup::manifest::Settings;
 use kv_backup::redis_values::user_keys;
 use kv_backup::restore::{create, create_copy};
-use kv_client::Client;
-use kv_client::latest::ServiceError;
 use kv_client::latest::admin::{Keyspace, KeyspaceLink, KeyspaceState, LinkRole, UpdateKeyspaceRequest};
+use kv_client::{Client, ServiceError};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::redis_rows::holds_redis_rows;
 

@@ -208,7 +208,16 @@ impl Command {
         match self.run {
             Handler::Job => self.spec.effect.writes() || self.spec.effect == Effect::Script,
             Handler::Later(_) => self.spec.name == "flushall",
-            run => matches!(run, Handler::Publish),
+            Handler::Publish => true,
+            Handler::Quick(_)
+            | Handler::Now(_)
+            | Handler::Multi
+            | Handler::Exec
+            | Handler::Discard
+            | Handler::Watch
+            | Handler::Unwatch
+            | Handler::Reset
+            | Handler::Quit => false,
         }
     }
 
