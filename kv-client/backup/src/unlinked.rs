@@ -32,10 +32,10 @@ pub(crate) fn link(listing: &mut Listing, predecessors: &Predecessors, starts: &
     let Listing { segments, notes } = listing;
     let noted: BTreeMap<_, _> = notes.iter().map(|note| (note.after, (note.complete_after, note.is_assumed))).collect();
     let pruned_until = noted.get(&Timestamp(0)).map(|(until, _)| *until).unwrap_or_default();
-    let rotations = Rotations::of(starts);
+    let rotations = Rotations::of(starts, segments);
     for segment in segments.iter_mut() {
         if let Some(end) = segment.end.as_mut().filter(|end| end.holds_until.is_none()) {
-            end.holds_until = rotations.first_with_other_key(end.reached, segment.key_id);
+            end.holds_until = rotations.replacement_of(segment.key_id);
         }
     }
     let idle = IdlePeriods::of(segments);
@@ -78,21 +78,36 @@ pub(crate) fn link(listing: &mut Listing, predecessors: &Predecessors, starts: &
     }
 }
 
-/// The timestamps and keys of the encrypted backups.
-struct Rotations(Vec<Vec<(Timestamp, u32)>>);
+/// When the backup keys were in use. Their IDs do not show which one is newer.
+struct Rotations {
+    /// The timestamp of each key's first backup.
+    first_backups: BTreeMap<u32, Timestamp>,
+    /// The last backup or segment end with each key.
+    last_uses: BTreeMap<Option<u32>, Timestamp>,
+}
 
 impl Rotations {
-    /// Groups consecutive backups that have the same key.
-    fn of(starts: &[Start]) -> Self {
-        let encrypted: Vec<_> = starts.iter().filter_map(|start| Some((start.at, start.backup_key_id?))).collect();
-        Self(encrypted.chunk_by(|one, next| one.1 == next.1).map(<[_]>::to_vec).collect())
+    fn of(starts: &[Start], segments: &[Segment]) -> Self {
+        let mut first_backups = BTreeMap::new();
+        for (key_id, at) in starts.iter().filter_map(|start| Some((start.backup_key_id?, start.at))) {
+            first_backups.entry(key_id).or_insert(at);
+        }
+        let backups = starts.iter().filter_map(|start| Some((Some(start.backup_key_id?), start.at)));
+        let ends = segments.iter().filter_map(|segment| Some((segment.key_id, segment.reached()?)));
+        let mut last_uses = BTreeMap::<Option<u32>, Timestamp>::new();
+        for (key_id, at) in backups.chain(ends) {
+            let last = last_uses.entry(key_id).or_default();
+            *last = at.max(*last);
+        }
+        Self { first_backups, last_uses }
     }
 
-    /// An archiver checks that its key is still the current one before it stores a file. All changes in a segment are
-    /// therefore older than a later backup with another key.
-    fn first_with_other_key(&self, reached: Timestamp, key_id: Option<u32>) -> Option<Timestamp> {
-        let mut later = self.0.iter().filter_map(|group| group.get(group.partition_point(|(at, _)| *at < reached)));
-        later.find(|(_, own)| Some(*own) != key_id).map(|(at, _)| *at)
+    /// Returns the first backup with a key that appears only after the last use of `key_id`. An archiver checks that its
+    /// key is still the current one before it stores a file, so all its changes are older than that backup.
+    fn replacement_of(&self, key_id: Option<u32>) -> Option<Timestamp> {
+        let last_use = *self.last_uses.get(&key_id)?;
+        let others = self.first_backups.iter().filter(|(other, _)| Some(**other) != key_id);
+        others.map(|(_, at)| *at).filter(|at| *at >= last_use).min()
     }
 }
 
@@ -126,5 +141,36 @@ impl IdlePeriods {
     fn spans(&self, at: Timestamp) -> bool {
         let earlier = self.starts.partition_point(|(start, _)| *start < at).checked_sub(1);
         earlier.and_then(|index| self.starts.get(index)).is_some_and(|(_, end)| *end > at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::segment::{End, SegmentName};
+
+    /// Returns the timestamp after which the segment from 20 to 60 needs no predecessor. The predecessor has key 2.
+    fn complete_after(own_key_id: u32, backups: &[(u64, u32)]) -> u64 {
+        let segment = |after, reached, key_id| Segment {
+            name: SegmentName { after: Timestamp(after), ..SegmentName::default() },
+            key_id: Some(key_id),
+            end: Some(End { reached: Timestamp(reached), holds_until: None, files: 1 }),
+            ..Segment::default()
+        };
+        let start = |&(at, id): &(u64, u32)| Start { at: Timestamp(at), backup_key_id: Some(id), is_intact: true };
+        let starts: Vec<Start> = backups.iter().map(start).collect();
+        let mut listing =
+            Listing { segments: vec![segment(10, 20, 2), segment(20, 60, own_key_id)], ..Listing::default() };
+        let predecessors = Predecessors::of(&listing.segments);
+        link(&mut listing, &predecessors, &starts, Timestamp(10));
+        listing.segments[1].complete_after.unwrap().0
+    }
+
+    #[test]
+    fn only_a_backup_with_a_newer_key_bounds_an_encrypted_segment() {
+        assert_eq!(complete_after(3, &[(5, 2), (30, 3), (40, 3)]), 30);
+        assert_eq!(complete_after(3, &[(5, 1), (30, 1)]), 60, "the other key was in use earlier");
+        assert_eq!(complete_after(3, &[(30, 1), (70, 2)]), 60, "a later backup has the segment's key");
+        assert_eq!(complete_after(2, &[(30, 1)]), 60, "a later segment has the segment's key");
     }
 }
