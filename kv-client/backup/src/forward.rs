@@ -80,7 +80,7 @@ mod tests {
     use crate::part::{Footer, PartWriter};
     use crate::segment_ends::{self, Window};
     use crate::target::Target;
-    use crate::timeline::{Reach, Timeline};
+    use crate::timeline::{PAUSE_MS_MAX, Reach, Timeline};
 
     const DIRECTORY: &str = "archive/c/2";
 
@@ -161,7 +161,21 @@ mod tests {
         let mut listing = segment_ends::list(&target, DIRECTORY).await.unwrap();
         segment_ends::read(&target, DIRECTORY, &mut listing, Window::since(backup)).await.unwrap();
         let timeline = Timeline::of(DIRECTORY.to_owned(), listing, Vec::new(), Timestamp(10));
-        assert!(timeline.prune(&[backup], cutoff, backup).segments.is_empty());
+        assert!(timeline.prune(&[backup], cutoff, backup, false).segments.is_empty());
+    }
+
+    #[tokio::test]
+    async fn pruning_spares_an_unfinished_segment_only_while_its_writer_may_continue() {
+        let target = Target::in_memory();
+        archived(&target, "00000000000000000010-000000aa-0001", &[12], 0).await;
+        let backup = Timestamp(15);
+        let mut listing = segment_ends::list(&target, DIRECTORY).await.unwrap();
+        segment_ends::read(&target, DIRECTORY, &mut listing, Window::since(backup)).await.unwrap();
+        let timeline = Timeline::of(DIRECTORY.to_owned(), listing, Vec::new(), Timestamp(10));
+        let obsolete = |from_ms, is_deleted| {
+            timeline.prune(&[backup], Timestamp::from_millis(from_ms), backup, is_deleted).segments.len()
+        };
+        assert_eq!([obsolete(PAUSE_MS_MAX - 1, false), obsolete(PAUSE_MS_MAX, false), obsolete(1, true)], [0, 1, 1]);
     }
 
     #[tokio::test]

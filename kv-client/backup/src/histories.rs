@@ -9,11 +9,13 @@ mod checks;
 mod archivers;
 mod model;
 
+use kv_client::Timestamp;
 use rand::RngExt as _;
 
 use self::archivers::{Archiver, prune_as_0_1_1};
 use self::checks::Counts;
 use self::model::{Fixture, World};
+use crate::timeline::PAUSE_MS_MAX;
 
 const STEPS: usize = 220;
 
@@ -55,6 +57,10 @@ async fn run(seed: u64, builds: Builds, counts: &mut Counts) {
         }
     }
     checks::restore_listed_times(&mut world, counts).await;
+    world.has_archivers = false;
+    world.now_ms += 2 * PAUSE_MS_MAX;
+    let from = Timestamp::from_millis(world.now_ms);
+    checks::prune_at(&mut world, from, counts).await;
 }
 
 async fn run_many(builds: Builds) {

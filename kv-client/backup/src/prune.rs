@@ -22,7 +22,8 @@ use crate::plan::id as name_at;
 use crate::record::Record;
 use crate::segment::{Listing, Note, SegmentName};
 use crate::segment_ends::Window;
-use crate::target::Target;
+use crate::target::{File, Target};
+use crate::timeline::Obsolete;
 
 /// How long an unfinished backup is spared. Its writer may have a different clock, or be waiting out a cluster outage.
 const GRACE_MS: u64 = 24 * 3600 * 1000;
@@ -137,25 +138,17 @@ async fn prune_cluster(
     for keyspace_id in archived(target, cluster_id).await? {
         let bases = bases.get(&keyspace_id).map(Vec::as_slice).unwrap_or_default();
         let directory = timelines.directory(keyspace_id);
-        let mut files = target.files(&directory).await?;
+        let files = target.files(&directory).await?;
         let listing = Listing::of(files.iter().map(|file| file.name.as_str()));
         let since = bases.iter().map(|base| base.at).fold(from, Timestamp::min);
+        let oldest = oldest.get(&keyspace_id).map_or(since, |oldest| since.min(*oldest));
+        let is_deleted = records.get(&keyspace_id).is_some_and(|record| record.deleted_by.is_some());
         let timeline =
             timelines.read(target, keyspace_id, listing, Window { until: from, ..Window::since(since) }).await?;
         ends.insert(keyspace_id, timeline.end());
         let kept: Vec<_> = bases.iter().filter(|base| base.is_needed(timeline.end())).map(|base| base.at).collect();
-        let obsolete = timeline.prune(&kept, from, oldest.get(&keyspace_id).map_or(since, |oldest| since.min(*oldest)));
-        for path in obsolete.kept_notes.iter().map(|note| note.path(&directory)) {
-            if files.binary_search_by(|file| file.name.cmp(&path)).is_err() {
-                target.write(&path, NOTE_CONTENT.into()).await?;
-            }
-        }
-        files.retain(|file| {
-            SegmentName::parse(&file.name).is_some_and(|(name, _)| obsolete.segments.contains(&name))
-                || Note::parse(&file.name).is_some_and(|note| !obsolete.kept_notes.contains(&note))
-        });
-        deleted += files.len();
-        target.delete_all(files).await?;
+        let obsolete = timeline.prune(&kept, from, oldest, is_deleted);
+        deleted += delete_obsolete(target, &directory, files, obsolete).await?;
     }
     for baseline in backups.iter().filter(|backup| backup.is_baseline).map(|backup| &backup.manifest) {
         if is_superseded(baseline, &bases, &ends, from) {
@@ -163,6 +156,34 @@ async fn prune_cluster(
             deleted += 1 + baseline.keyspaces.values().map(|keyspace| keyspace.parts.len()).sum::<usize>();
         }
     }
+    Ok(deleted)
+}
+
+/// Writes the notes, deletes the obsolete files among the listed `files`, and returns their number. A segment that has
+/// gained a file since the listing stays, because its writer may have finished it.
+async fn delete_obsolete(target: &Target, directory: &str, mut files: Vec<File>, obsolete: Obsolete) -> Result<usize> {
+    let Obsolete { mut segments, kept_notes } = obsolete;
+    let is_new = |path: &str| files.binary_search_by(|file| file.name.as_str().cmp(path)).is_err();
+    for path in kept_notes.iter().map(|note| note.path(directory)) {
+        if is_new(&path) {
+            target.write(&path, NOTE_CONTENT.into()).await?;
+        }
+    }
+    if !segments.is_empty() {
+        for file in target.files(directory).await? {
+            if is_new(&file.name)
+                && let Some((name, _)) = SegmentName::parse(&file.name)
+            {
+                segments.remove(&name);
+            }
+        }
+    }
+    files.retain(|file| {
+        SegmentName::parse(&file.name).is_some_and(|(name, _)| segments.contains(&name))
+            || Note::parse(&file.name).is_some_and(|note| !kept_notes.contains(&note))
+    });
+    let deleted = files.len();
+    target.delete_all(files).await?;
     Ok(deleted)
 }
 
@@ -380,6 +401,21 @@ mod tests {
         let all: Vec<_> = all.iter().collect();
         let pruned = |from| surplus(&all, &[], Timestamp(from)).join("");
         assert_eq!([25, 35, 45].map(pruned), ["", "b", "abc"], "users were deleted before the last one");
+    }
+
+    #[tokio::test]
+    async fn a_segment_that_is_finished_during_pruning_keeps_its_files() {
+        let target = Target::in_memory();
+        let [abandoned, continued] = [1, 2].map(|writer| SegmentName { writer, ..SegmentName::default() });
+        for name in [abandoned, continued] {
+            target.write(&name.path("archive", 1), "changes".into()).await.unwrap();
+        }
+        let listed = target.files("archive").await.unwrap();
+        target.write(&continued.path("archive", 2), "end".into()).await.unwrap();
+        let obsolete = Obsolete { segments: BTreeSet::from([abandoned, continued]), ..Obsolete::default() };
+        assert_eq!(delete_obsolete(&target, "archive", listed, obsolete).await.unwrap(), 1);
+        let left: Vec<String> = target.files("archive").await.unwrap().into_iter().map(|file| file.name).collect();
+        assert_eq!(left, [1, 2].map(|number| continued.path("archive", number)));
     }
 
     #[tokio::test]

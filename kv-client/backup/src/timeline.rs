@@ -27,8 +27,9 @@ use crate::segment::{Listing, Note, Predecessors, Segment, SegmentName, next_of_
 pub(crate) use crate::unlinked::Start;
 use crate::unlinked::link;
 
-/// The longest pause for which `prune` keeps what an archiver of a release up to 0.1.1 needs to continue without a gap.
-const PAUSE_MS_MAX: u64 = 24 * 3600 * 1000;
+/// The longest pause for which `prune` keeps an archiver's unfinished segment, and the notes that an archiver of a release
+/// up to 0.1.1 needs to continue without a gap.
+pub(crate) const PAUSE_MS_MAX: u64 = 24 * 3600 * 1000;
 
 /// The times after one timestamp, up to and including another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -219,8 +220,8 @@ impl Timeline {
     }
 
     /// Decides which segments are needed neither after `from`, nor by the backups at the timestamps in `kept`. `oldest`
-    /// is the oldest backup of the keyspace that stays for any reason.
-    pub(crate) fn prune(&self, kept: &[Timestamp], from: Timestamp, oldest: Timestamp) -> Obsolete {
+    /// is the oldest backup of the keyspace that stays for any reason. No archiver continues a keyspace that `is_deleted`.
+    pub(crate) fn prune(&self, kept: &[Timestamp], from: Timestamp, oldest: Timestamp, is_deleted: bool) -> Obsolete {
         let restored = |at: &Timestamp| {
             let Reach { reached, damages, .. } = self.reach(*at);
             // A damaged file may be put back, and the later segments are then needed again.
@@ -231,11 +232,12 @@ impl Timeline {
         let end = self.end();
         let is_needed = |segment: &Segment| {
             let after = segment.name.after;
-            let holds_until = match holds_until(segment) {
-                // The files after the idle one are unfinished or damaged. They stay until a writer has overtaken them.
-                known if segment.end.is_none() && segment.files > 0 && known.unwrap_or(after) >= end => Timestamp::MAX,
-                known => known.unwrap_or(after),
-            };
+            let known = holds_until(segment).unwrap_or(after);
+            // The files after the idle one are unfinished or damaged, and no writer has overtaken them.
+            let is_open = segment.end.is_none() && segment.files > 0 && known >= end;
+            let may_be_finished = !is_deleted && is_recent(known, from);
+            let may_be_repaired = segment.damage.is_some() && !kept.is_empty();
+            let holds_until = if is_open && (may_be_finished || may_be_repaired) { Timestamp::MAX } else { known };
             needed.iter().any(|time| holds_until > time.after && after <= time.until)
         };
         let segments = self.segments.iter().filter(|segment| !is_needed(segment)).map(|segment| segment.name).collect();
@@ -277,8 +279,7 @@ impl Timeline {
             gone.chain(earlier).max().filter(|latest| oldest < *latest).map(|latest| certain(Timestamp(0), latest)),
         );
         expected.retain(|note| note.after.0 > 0);
-        let is_recent = |note: &Note| note.complete_after.millis().saturating_add(PAUSE_MS_MAX) > from.millis();
-        kept.extend(expected.into_iter().filter(is_recent));
+        kept.extend(expected.into_iter().filter(|note| is_recent(note.complete_after, from)));
         kept
     }
 
@@ -298,6 +299,11 @@ impl Timeline {
             Timestamp(0),
         )
     }
+}
+
+/// Whether an archiver that paused at `paused` may still continue at the cutoff `from`.
+fn is_recent(paused: Timestamp, from: Timestamp) -> bool {
+    paused.millis().saturating_add(PAUSE_MS_MAX) > from.millis()
 }
 
 /// Returns the last timestamp for which a restore may read a finished segment.

@@ -160,9 +160,14 @@ pub(super) async fn delete_a_backup(world: &mut World<'_>, counts: &mut Counts) 
     }
 }
 
-/// Pruning keeps every listed time from its cutoff on, and the latest state.
+/// Prunes at a recent cutoff.
 pub(super) async fn prune(world: &mut World<'_>, counts: &mut Counts) {
     let from = Timestamp::from_millis(world.now_ms - world.rng.random_range(0..20_u64).pow(2));
+    prune_at(world, from, counts).await;
+}
+
+/// Pruning keeps every restorable time from its cutoff on, and the latest state.
+pub(super) async fn prune_at(world: &mut World<'_>, from: Timestamp, counts: &mut Counts) {
     let before = list(world).await;
     let has_backups = !done(&world.fixture.target).await.unwrap().is_empty();
     counts.pruned_files += pruning::prune(&world.fixture.target, from, None).await.unwrap().files;
@@ -188,7 +193,8 @@ pub(super) async fn prune(world: &mut World<'_>, counts: &mut Counts) {
     restore_listed_times(world, counts).await;
 }
 
-/// Every remaining segment has a change or an end after `base`, or its writer may still finish it.
+/// Every remaining segment has a change or an end after `base`. While archivers run, the last unfinished segments of an
+/// existing keyspace may stay too, because a target does not show whether their writers are dead.
 async fn check_no_older_values(world: &World<'_>, id: u32, base: Timestamp) {
     let target = &world.fixture.target;
     let decryptor = Decryptor::of_files(key_files(|_, _| true), None);
@@ -215,8 +221,9 @@ async fn check_no_older_values(world: &World<'_>, id: u32, base: Timestamp) {
         let own = latest.entry(name).or_default();
         *own = newest.max(Timestamp(footer.reached)).max(*own);
     }
+    let is_archived = world.has_archivers && world.ids.contains(&id);
     for (name, latest) in latest {
-        let may_be_finished = !finished.contains(&name) && latest >= end;
+        let may_be_finished = is_archived && !finished.contains(&name) && latest >= end;
         assert!(latest > base || may_be_finished, "no restore from {base:?} on needs {name:?} of keyspace {id}");
     }
 }

@@ -153,6 +153,8 @@ pub(super) struct World<'f> {
     /// When each secret became the current one.
     rotations: Vec<Timestamp>,
     pub(super) running: Vec<Running>,
+    /// False once all archivers have been dead for longer than any pause.
+    pub(super) has_archivers: bool,
     /// Whether archivers may be of release 0.1.1.
     pub(super) has_old_writers: bool,
     /// Whether that release has pruned the target.
@@ -173,6 +175,7 @@ impl<'f> World<'f> {
             ids: [0, 1],
             rotations: Vec::new(),
             running: Vec::new(),
+            has_archivers: true,
             has_old_writers: false,
             has_old_pruning: false,
         }
