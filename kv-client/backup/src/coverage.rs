@@ -158,7 +158,7 @@ fn affordable_since(segments: &[Segment], backups: &[Timestamp]) -> Option<Times
 }
 
 /// Returns a timeline's periods in the whole milliseconds that `--at` accepts.
-fn periods(timeline: &Timeline, backups: &[Backup], since: Timestamp) -> Vec<RestorablePeriod> {
+pub(crate) fn periods(timeline: &Timeline, backups: &[Backup], since: Timestamp) -> Vec<RestorablePeriod> {
     // A restore begins by finding a backup, and does not look for baselines.
     let Some(first) = backups.iter().find(|backup| !backup.is_baseline) else { return Vec::new() };
     let convert = |Period { first_backup, last_backup, reached, ends_in_gap, key_ids }| {
@@ -200,7 +200,10 @@ pub fn lost_without<'a>(
         let with = Timelines::new(cluster_id, &before, &records);
         let without = Timelines::new(cluster_id, &after, &records);
         let mut lost = Vec::new();
-        for (name, keyspace_id) in latest_ids(&before, &records) {
+        // A restore to an earlier time finds the keyspace that had the name then.
+        let keyspaces = before.iter().flat_map(|backup| &backup.manifest.keyspaces);
+        let keyspaces: BTreeSet<(&String, u32)> = keyspaces.map(|(name, own)| (name, own.keyspace_id)).collect();
+        for (name, keyspace_id) in keyspaces {
             let earlier = without.intact(keyspace_id).into_iter().rfind(|at| *at <= deleted.timestamp());
             let since = earlier.unwrap_or(deleted.timestamp());
             let mut listing = segment_ends::list(target, &with.directory(keyspace_id)).await?;

@@ -14,7 +14,10 @@ use rand::RngExt as _;
 
 use self::archivers::{Archiver, prune_as_0_1_1};
 use self::checks::Counts;
-use self::model::{Fixture, World};
+use self::model::{Fixture, World, encode};
+use crate::coverage::{LostTimes, TimeRange, lost_without};
+use crate::listing::done;
+use crate::segment_writer::{ResumePoint, SegmentWriter};
 use crate::timeline::PAUSE_MS_MAX;
 
 const STEPS: usize = 220;
@@ -87,4 +90,30 @@ async fn archivers_of_two_releases_share_a_target() {
 #[tokio::test]
 async fn a_target_that_an_earlier_release_has_pruned_is_restored_exactly_or_with_a_warning() {
     run_many(Builds::MixedWithOldPruning).await;
+}
+
+#[tokio::test]
+async fn deleting_and_pruning_consider_a_keyspace_whose_name_was_used_again() {
+    let fixture = Fixture::new();
+    let target = &fixture.target;
+    let mut world = World::new(&fixture, 0);
+    let begun = world.tick();
+    let resumed = ResumePoint::before(begun, encode([begun; 2]));
+    let mut writer = SegmentWriter::new((target, &fixture.directories[1]), fixture.keys(0), 1, &resumed, begun);
+    world.begin(None, false).await;
+    world.finish_backup().await;
+    let from_ms = world.now_ms;
+    world.now_ms += 10;
+    let end = world.tick();
+    writer.close(end, end, &encode([end; 2])).await.unwrap();
+    world.recreate_keyspace().await;
+    world.begin(None, false).await;
+    world.finish_backup().await;
+
+    let backups = done(target).await.unwrap();
+    let lost = lost_without(target, backups.clone(), &backups[0].id).await.unwrap();
+    assert_eq!(lost, [LostTimes { name: "b".to_owned(), range: TimeRange { from_ms, until_ms: end.millis() - 1 } }]);
+    let mut counts = Counts::default();
+    checks::prune_at(&mut world, Timestamp::from_millis(from_ms + 5), &mut counts).await;
+    assert_eq!(counts.restores_of_former_keyspaces, 2);
 }

@@ -6,14 +6,17 @@ use bytes::Bytes;
 use kv_client::Timestamp;
 use rand::RngExt as _;
 
-use super::model::{CLUSTER, World, decode, key_files};
-use crate::coverage::{self, KeyspaceCoverage, lost_without};
+use super::model::{CLUSTER, NAMES, World, decode, key_files};
+use crate::coverage::{self, KeyspaceCoverage, RestorablePeriod, lost_without};
 use crate::encryption::{Decryptor, KeyspaceFiles};
 use crate::error::{BackupError, Result};
 use crate::forward::ArchivedChanges;
+use crate::inventory::Timelines;
 use crate::listing::{self, BackupSelector, chain, done, find};
 use crate::part::Entry;
+use crate::record::Record;
 use crate::segment::SegmentName;
+use crate::segment_ends::{self, Window};
 use crate::selection::{Request, Selected, Selection};
 use crate::verify::read_listed;
 use crate::{inventory, prune as pruning};
@@ -26,6 +29,7 @@ pub(super) struct Counts {
     pub(super) gaps: usize,
     pub(super) pruned_files: usize,
     pub(super) lost_periods: usize,
+    pub(super) restores_of_former_keyspaces: usize,
 }
 
 async fn list(world: &World<'_>) -> Vec<KeyspaceCoverage> {
@@ -42,6 +46,24 @@ fn times(listed: &[KeyspaceCoverage]) -> BTreeSet<(&str, u64)> {
         );
     }
     times
+}
+
+/// Like [`list`], but also with the keyspaces whose name has been used again, which a restore to their time finds.
+async fn list_all_ids(world: &World<'_>) -> Vec<KeyspaceCoverage> {
+    let target = &world.fixture.target;
+    let backups = world.backups().await;
+    let records = Record::read_all(target, CLUSTER).await.unwrap();
+    let timelines = Timelines::new(CLUSTER, &backups, &records);
+    let mut all = list(world).await;
+    for keyspace_id in world.keyspaces.keys().copied() {
+        let is_listed = all.iter().any(|one| one.keyspace_id == keyspace_id);
+        let Some(since) = timelines.intact(keyspace_id).first().copied().filter(|_| !is_listed) else { continue };
+        let files = segment_ends::list(target, &timelines.directory(keyspace_id)).await.unwrap();
+        let timeline = timelines.read(target, keyspace_id, files, Window::since(since)).await.unwrap();
+        let periods = coverage::periods(&timeline, &backups, since);
+        all.push(KeyspaceCoverage { name: NAMES[1].to_owned(), keyspace_id, periods, ..KeyspaceCoverage::default() });
+    }
+    all
 }
 
 /// Restores keyspaces at a millisecond, or their latest state, and compares them with the model. The restore has only
@@ -132,7 +154,7 @@ pub(super) async fn restore_listed_times(world: &mut World<'_>, counts: &mut Cou
     }
 }
 
-/// A deletion names exactly the archived times that `list` no longer shows.
+/// A deletion names exactly the archived times that are no longer restorable.
 pub(super) async fn delete_a_backup(world: &mut World<'_>, counts: &mut Counts) {
     let target = &world.fixture.target;
     let backups = done(target).await.unwrap();
@@ -140,11 +162,10 @@ pub(super) async fn delete_a_backup(world: &mut World<'_>, counts: &mut Counts) 
         return;
     }
     let id = backups[world.rng.random_range(0..backups.len())].id.clone();
-    let before = list(world).await;
+    let before = list_all_ids(world).await;
     let named = lost_without(target, backups, &id).await.unwrap();
     listing::delete(target, &id).await.unwrap();
-    let mut after = list(world).await;
-    after.retain(|one| before.iter().any(|old| old.keyspace_id == one.keyspace_id));
+    let after = list_all_ids(world).await;
     let lost = &times(&before) - &times(&after);
     // A single millisecond is the time of a backup.
     let is_archived = |(name, ms): &&(&str, u64)| lost.contains(&(name, ms - 1)) || lost.contains(&(name, ms + 1));
@@ -168,14 +189,17 @@ pub(super) async fn prune(world: &mut World<'_>, counts: &mut Counts) {
 
 /// Pruning keeps every restorable time from its cutoff on, and the latest state.
 pub(super) async fn prune_at(world: &mut World<'_>, from: Timestamp, counts: &mut Counts) {
-    let before = list(world).await;
+    let before = list_all_ids(world).await;
     let has_backups = !done(&world.fixture.target).await.unwrap().is_empty();
     counts.pruned_files += pruning::prune(&world.fixture.target, from, None).await.unwrap().files;
-    let after = list(world).await;
+    let after = list_all_ids(world).await;
     let kept = |listed| times(listed).into_iter().filter(|(_, ms)| *ms >= from.millis()).collect::<Vec<_>>();
     assert!(kept(&before) == kept(&after), "pruning at {from:?} has changed\n{before:?}\nto\n{after:?}");
     for (old, new) in before.iter().zip(&after).filter(|(old, _)| world.ids.contains(&old.keyspace_id)) {
         assert_eq!(old.range.map(|range| range.until_ms), new.range.map(|range| range.until_ms), "{old:?}");
+    }
+    for former in before.iter().filter(|one| !world.ids.contains(&one.keyspace_id)) {
+        restore_kept_times(world, former, from, counts).await;
     }
     let backups = world.backups().await;
     for id in world.keyspaces.keys().copied().filter(|_| has_backups).collect::<Vec<_>>() {
@@ -191,6 +215,17 @@ pub(super) async fn prune_at(world: &mut World<'_>, from: Timestamp, counts: &mu
         keyspace.disturbances += 1;
     }
     restore_listed_times(world, counts).await;
+}
+
+/// Restores the first and the last time from the cutoff on of each period that a former keyspace had before pruning.
+async fn restore_kept_times(world: &World<'_>, former: &KeyspaceCoverage, from: Timestamp, counts: &mut Counts) {
+    for RestorablePeriod { range, .. } in former.periods.iter().filter(|one| one.range.until_ms >= from.millis()) {
+        for ms in [range.from_ms.max(from.millis()), range.until_ms] {
+            let restored = restore(world, std::slice::from_ref(&former.name), Some(ms), None, counts).await;
+            assert_eq!(restored.unwrap(), [ms], "after pruning at {from:?}: {former:?}");
+            counts.restores_of_former_keyspaces += 1;
+        }
+    }
 }
 
 /// Every remaining segment has a change or an end after `base`. While archivers run, the last unfinished segments of an

@@ -75,7 +75,9 @@ impl Context {
         let json = json!({ "deleted": id, "unrestorable": dependents, "lost_times": lost });
         self.output.show(json, |_| format!("backup {id} is deleted"))?;
         if let Some(loss) = loss {
-            self.output.alert(&format!("warning: {loss}: make a new backup"));
+            // A new backup replaces unusable ones, but brings back no past time.
+            let advice = if dependents.is_empty() { "" } else { "; make a new backup to protect the current state" };
+            self.output.alert(&format!("warning: {loss}{advice}"));
         }
         Ok(Exit::Ok)
     }
