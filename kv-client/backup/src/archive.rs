@@ -5,7 +5,7 @@
 //!
 //! Not here: the files of a segment (`segment`, `segment_writer`); restoring archived changes (`timeline`, `forward`).
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use kv_client::latest::changefeed::{ChangeFeed, Resolved, barrier_timestamp};
@@ -40,6 +40,7 @@ pub(crate) struct Archive {
     /// The record to write if the archive has none for the keyspace yet.
     record: Record,
     directory: String,
+    checked: Checked,
 }
 
 /// A progress report from the archive of one keyspace.
@@ -77,6 +78,29 @@ impl Found {
     }
 }
 
+/// A backup, and the timestamp up to which an archiver has found it continued. An archiver retries every second while a
+/// shard is down, and each segment of a release up to 0.1.1 takes a request.
+#[derive(Debug, Default)]
+pub(crate) struct Checked(Cell<Option<(Start, Timestamp)>>);
+
+impl Checked {
+    /// Like [`Found::read`], but skips the segments that an earlier call has followed from the same backup.
+    pub(crate) async fn find(
+        &self,
+        location: (&Target, &str),
+        keys: &WriteKeys,
+        newest: Option<Start>,
+        continuous_since: Timestamp,
+    ) -> Result<Found> {
+        let checked = self.0.get().filter(|(backup, _)| Some(*backup) == newest);
+        let start = checked.map(|(_, at)| Start { at, backup_key_id: None, is_intact: true }).or(newest);
+        let found = Found::read(location, keys, start, continuous_since).await?;
+        let reached = found.last.as_ref().filter(|_| found.is_restorable).map(|last| last.reached);
+        self.0.set(newest.zip(reached).filter(|(backup, reached)| backup.at < *reached));
+        Ok(found)
+    }
+}
+
 impl Archive {
     /// Creates the archive of a keyspace, which must have a retention period.
     #[must_use]
@@ -88,6 +112,7 @@ impl Archive {
             keyspace_id: id.keyspace_id,
             record,
             directory: directory(id),
+            checked: Checked::default(),
         }
     }
 
@@ -112,7 +137,8 @@ impl Archive {
         let keys = WriteKeys::create(&admin, tenant.as_deref()).await?;
         let newest = backups.read(&self.target, self.id()).await?;
         let continuous_since = Timestamp(self.continuous_since().await?);
-        let Found { last, is_restorable } = Found::read(self.location(), &keys, newest.start, continuous_since).await?;
+        let Found { last, is_restorable } =
+            self.checked.find(self.location(), &keys, newest.start, continuous_since).await?;
         // The previous archiver may have stopped before the backup that it asked for was made, or files were deleted.
         if let Some(last) = last.as_ref().filter(|_| !is_restorable) {
             report(SegmentEvent::Gap(last.reached));

@@ -97,6 +97,11 @@ pub fn of_backups<'a>(
     Box::pin(read_since(target, cluster_id, listed, only, |_, backups| backups.first().copied()))
 }
 
+/// Like [`read`], but only from each keyspace's last backup on.
+pub(crate) async fn latest(target: &Target, cluster_id: &str, only: &[String]) -> Result<Vec<KeyspaceCoverage>> {
+    read_since(target, cluster_id, done(target).await?, only, |_, backups| backups.last().copied()).await
+}
+
 /// `since` chooses a keyspace's first backup to consider, from its segments and its intact backups.
 async fn read_since(
     target: &Target,

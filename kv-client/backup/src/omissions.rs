@@ -19,7 +19,7 @@ pub(crate) async fn warnings(
     selected: &BTreeMap<String, Selected<'_>>,
     archive: Option<&Inventory>,
 ) -> Vec<String> {
-    let mut known = match coverage::read(target, &request.start.cluster_id, request.only).await {
+    let mut known = match coverage::latest(target, &request.start.cluster_id, request.only).await {
         Ok(known) => known,
         Err(error) => {
             return vec![format!("cannot tell whether the target has later writes or other keyspaces: {error}")];
