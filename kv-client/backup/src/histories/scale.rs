@@ -63,9 +63,9 @@ async fn reads(segments_per_backup: usize, is_old: bool) -> [usize; 7] {
     let inventory = inventory.unwrap();
     let selected = inventory.select(&request).unwrap().keyspaces;
     assert_eq!(selected["a"].segments.len(), segments_per_backup);
-    let (warnings, warning) =
+    let (omitted, warnings) =
         counted("warnings", omissions::warnings(target, &request, &selected, Some(&inventory))).await;
-    assert_eq!(warnings, Vec::<String>::new());
+    assert_eq!(omitted, Vec::<String>::new());
     let checked = Checked::default();
     let newest = Some(Start { at: request.start.timestamp(), backup_key_id: None, is_intact: true });
     let location = (target, fixture.directories[0].as_str());
@@ -82,7 +82,7 @@ async fn reads(segments_per_backup: usize, is_old: bool) -> [usize; 7] {
         segments_per_backup + 1,
         "the first idle file, and the changes before the second backup"
     );
-    [list, status, restore, warning, start, retry, pruning]
+    [list, status, restore, warnings, start, retry, pruning]
 }
 
 /// The long tier has a month of segments.
