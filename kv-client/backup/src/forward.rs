@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use kv_client::Timestamp;
+use kv_proto::bookmark;
 
 use crate::encryption::KeyspaceFiles;
 use crate::error::Result;
@@ -19,6 +20,8 @@ pub(crate) struct ArchivedChanges {
     pub(crate) segments: Vec<Vec<String>>,
     /// The version to restore of each key that changed. The order of overlapping segments does not decide it.
     versions: HashMap<Bytes, u64>,
+    /// Whether replication wrote its bookmark, which shows that the keyspace was a standby.
+    pub(crate) has_bookmark: bool,
 }
 
 impl ArchivedChanges {
@@ -30,12 +33,14 @@ impl ArchivedChanges {
         until: Timestamp,
     ) -> Result<Self> {
         let mut versions = HashMap::<Bytes, u64>::new();
+        let mut has_bookmark = false;
         for name in segments.iter().flatten() {
             for entry in files.read(name).await?.entries() {
-                let Entry { key, version, .. } = entry?;
+                let Entry { key, value, version, .. } = entry?;
                 if version <= since.0 || version > until.0 {
                     continue;
                 }
+                has_bookmark |= key == bookmark::KEY && bookmark::is_bookmark(&key, &value);
                 match versions.get_mut(&key) {
                     Some(newest) => *newest = version.max(*newest),
                     // The entry's own key would keep its whole block in memory.
@@ -43,7 +48,7 @@ impl ArchivedChanges {
                 }
             }
         }
-        Ok(Self { segments, versions })
+        Ok(Self { segments, versions, has_bookmark })
     }
 
     pub(crate) async fn write(&self, files: KeyspaceFiles<'_>, writer: &Writer<'_>) -> Result<Written> {
@@ -148,6 +153,28 @@ mod tests {
         archived(&target, "00000000000000000020-000000aa-0001", &[], 30).await;
         assert_eq!(restored(&target, 11, 30).await.unwrap(), Some(23));
         assert_eq!(restored(&target, 22, 30).await.unwrap(), Some(23));
+    }
+
+    #[tokio::test]
+    async fn a_bookmark_among_the_restored_changes_shows_a_standby() {
+        let target = Target::in_memory();
+        let mut writer = PartWriter::new();
+        let changes: [(u64, &[u8], &[u8]); 3] = [
+            (11, bookmark::KEY, b"a user's value"),
+            (12, bookmark::RESTORE_MARKER_KEY, bookmark::MAGIC),
+            (13, bookmark::KEY, bookmark::MAGIC),
+        ];
+        for (version, key, value) in changes {
+            let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+            writer.push(&Entry { key, value, version, ..Entry::default() });
+        }
+        target.write("segment", writer.finish_with(Footer::default()).0).await.unwrap();
+        let plain = KeyspaceFiles { target: &target, decryptor: None };
+        for (until, expected) in [(12, false), (13, true)] {
+            let segments = vec![vec!["segment".to_owned()]];
+            let changes = ArchivedChanges::check(plain, segments, Timestamp(10), Timestamp(until)).await.unwrap();
+            assert_eq!(changes.has_bookmark, expected);
+        }
     }
 
     #[tokio::test]

@@ -48,8 +48,10 @@ impl Source<'_> {
     /// Warns if the keyspace was a standby that was, or may have been, inconsistent at the restored time.
     pub(crate) fn standby_warning(&self) -> Option<String> {
         let (manifest, backup) = self.levels.last()?;
-        let state = backup.standby?;
-        let of_backup = state.warning(self.from, &format!("backup {}", manifest.id));
+        if backup.standby.is_none() && !self.archived.as_ref().is_some_and(|(changes, _)| changes.has_bookmark) {
+            return None;
+        }
+        let of_backup = backup.standby.and_then(|state| state.warning(self.from, &format!("backup {}", manifest.id)));
         if self.at <= manifest.timestamp() {
             return of_backup;
         }
