@@ -160,7 +160,7 @@ mod tests {
         let target = Target::in_memory();
         let mut writer = PartWriter::new();
         let changes: [(u64, &[u8], &[u8]); 3] = [
-            (11, bookmark::KEY, b"a user's value"),
+            (11, bookmark::KEY, b"a user's value".as_slice()),
             (12, bookmark::RESTORE_MARKER_KEY, bookmark::MAGIC),
             (13, bookmark::KEY, bookmark::MAGIC),
         ];

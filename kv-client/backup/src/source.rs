@@ -48,7 +48,8 @@ impl Source<'_> {
     /// Warns if the keyspace was a standby that was, or may have been, inconsistent at the restored time.
     pub(crate) fn standby_warning(&self) -> Option<String> {
         let (manifest, backup) = self.levels.last()?;
-        if backup.standby.is_none() && !self.archived.as_ref().is_some_and(|(changes, _)| changes.has_bookmark) {
+        let has_bookmark = self.archived.as_ref().is_some_and(|(changes, _)| changes.has_bookmark);
+        if backup.standby.is_none() && !has_bookmark {
             return None;
         }
         let of_backup = backup.standby.and_then(|state| state.warning(self.from, &format!("backup {}", manifest.id)));

@@ -27,8 +27,8 @@ use crate::segment::{Listing, Note, Predecessors, Segment, SegmentName, next_of_
 pub(crate) use crate::unlinked::Start;
 use crate::unlinked::link;
 
-/// The longest pause for which `prune` keeps an archiver's unfinished segment, and the notes that an archiver of a release
-/// up to 0.1.1 needs to continue without a gap.
+/// The longest pause for which `prune` keeps an archiver's unfinished segment, and the notes that an archiver of a
+/// release up to 0.1.1 needs to continue without a gap.
 pub(crate) const PAUSE_MS_MAX: u64 = 24 * 3600 * 1000;
 
 /// The times after one timestamp, up to and including another.
@@ -220,7 +220,8 @@ impl Timeline {
     }
 
     /// Decides which segments are needed neither after `from`, nor by the backups at the timestamps in `kept`. `oldest`
-    /// is the oldest backup of the keyspace that stays for any reason. No archiver continues a keyspace that `is_deleted`.
+    /// is the oldest backup of the keyspace that stays for any reason. No archiver continues a keyspace that
+    /// `is_deleted`.
     pub(crate) fn prune(&self, kept: &[Timestamp], from: Timestamp, oldest: Timestamp, is_deleted: bool) -> Obsolete {
         let restored = |at: &Timestamp| {
             let Reach { reached, damages, .. } = self.reach(*at);

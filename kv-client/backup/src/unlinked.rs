@@ -102,8 +102,8 @@ impl Rotations {
         Self { first_backups, last_uses }
     }
 
-    /// Returns the first backup with a key that appears only after the last use of `key_id`. An archiver checks that its
-    /// key is still the current one before it stores a file, so all its changes are older than that backup.
+    /// Returns the first backup with a key that appears only after the last use of `key_id`. An archiver checks that
+    /// its key is still the current one before it stores a file, so all its changes are older than that backup.
     fn replacement_of(&self, key_id: Option<u32>) -> Option<Timestamp> {
         let last_use = *self.last_uses.get(&key_id)?;
         let others = self.first_backups.iter().filter(|(other, _)| Some(**other) != key_id);
