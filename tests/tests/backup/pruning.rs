@@ -74,7 +74,7 @@ impl Site {
         wait::until("the archive to have the write", HANG_TIMEOUT, || async {
             tokio::time::sleep(POLL_INTERVAL).await;
             let row = self.listed(keyspace).await?;
-            ensure!(row["until_ms"].as_u64() >= Some(at_ms), "{row}");
+            ensure!(row.get("until_ms").and_then(Value::as_u64) >= Some(at_ms), "{row}");
             Ok(())
         })
         .await

@@ -38,10 +38,11 @@ impl Connection {
     /// Pipelines commands that are separated by semicolons, and returns the reply to the last.
     async fn run(&mut self, lines: &str) -> Result<Reply> {
         let commands: Vec<Vec<&str>> = lines.split("; ").map(|line| line.split(' ').collect()).collect();
-        match timeout(HANG_TIMEOUT, resp::exchange(&mut self.0, &commands, |_| {})).await?? {
-            Reply::Error(error) => bail!("{lines:.80}: {error}"),
-            reply => Ok(reply),
+        let reply = timeout(HANG_TIMEOUT, resp::exchange(&mut self.0, &commands, |_| {})).await??;
+        if let Reply::Error(error) = &reply {
+            bail!("{lines:.80}: {error}");
         }
+        Ok(reply)
     }
 
     /// Returns whether a transaction ran.

@@ -20,7 +20,7 @@ use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -62,9 +62,9 @@ impl Relay {
     }
 
     /// Lets the request pass, and returns the output of its command.
-    async fn release(&self, command: JoinHandle<Result<CommandOutput>>) -> Result<CommandOutput> {
+    async fn release(&self, command: Running) -> Result<CommandOutput> {
         self.hold.is_released.send_replace(true);
-        timeout(TIMEOUT, command).await.context("kvctl did not exit")??
+        command.output().await
     }
 }
 
@@ -84,7 +84,7 @@ async fn forward(mut client: TcpStream, mut server: TcpStream, hold: Arc<Hold>) 
     let sending = async {
         let mut buffer = vec![0; 1 << 16];
         while let length @ 1.. = requests.read(&mut buffer).await? {
-            let data = &buffer[..length];
+            let data = buffer.split_at(length).0;
             if data.windows(hold.link.len()).any(|window| window == hold.link) {
                 hold.held.notify_one();
                 hold.is_released
@@ -171,14 +171,25 @@ pub(super) async fn pair(standby: Settings) -> Result<(Site, Site)> {
     Ok((primary, standby))
 }
 
-/// Starts a command whose requests a relay can read and hold.
-fn spawn(endpoint: &str, line: &str) -> JoinHandle<Result<CommandOutput>> {
-    let endpoints = [endpoint.to_owned()];
-    let line = format!("--compression off --timeout 60s {line}");
-    tokio::spawn(async move { kvctl::kvctl(&endpoints, &line.split(' ').collect::<Vec<_>>()).await })
+/// A command that runs beside the test.
+struct Running(JoinSet<Result<CommandOutput>>);
+
+impl Running {
+    async fn output(mut self) -> Result<CommandOutput> {
+        timeout(TIMEOUT, self.0.join_next()).await.ok().flatten().context("kvctl did not exit")??
+    }
 }
 
-fn switchover(standby: &str, primary: &str) -> JoinHandle<Result<CommandOutput>> {
+/// Starts a command whose requests a relay can read and hold.
+fn spawn(endpoint: &str, line: &str) -> Running {
+    let endpoints = [endpoint.to_owned()];
+    let line = format!("--compression off --timeout 60s {line}");
+    let mut task = JoinSet::new();
+    task.spawn(async move { kvctl::kvctl(&endpoints, &line.split(' ').collect::<Vec<_>>()).await });
+    Running(task)
+}
+
+fn switchover(standby: &str, primary: &str) -> Running {
     spawn(standby, &format!("replicate switchover --from {primary}"))
 }
 
@@ -208,7 +219,7 @@ async fn an_abort_fences_a_late_takeover_and_replication_continues() -> Result<(
     ensure!(!standby.accepts_writes().await, "both clusters accept writes");
     replicated("after").await?;
     standby.run(&format!("replicate switchover --from {}", primary.address), 0).await?;
-    let log = timeout(TIMEOUT, running).await.context("the replicator did not exit")???.stderr;
+    let log = running.output().await?.stderr;
     ensure!(!log.contains("copying") && !log.contains("another process is replicating"), "{log}");
     finish(primary, standby, [false, true]).await
 }

@@ -205,12 +205,12 @@ impl Context {
             Ok(state) => state,
             Err(_) => self.is_standby().await.then_some(StandbyState::Unknown),
         };
-        match state? {
-            StandbyState::Following if !matches!(consistency, Consistency::Snapshot { .. }) => Some(format!(
+        if state == Some(StandbyState::Following) && !matches!(consistency, Consistency::Snapshot { .. }) {
+            return Some(format!(
                 "keyspace {name} is a standby, so this export is consistent only if its replication was stopped"
-            )),
-            state => state.warning(name, "this export"),
+            ));
         }
+        state?.warning(name, "this export")
     }
 
     /// Needs the permission to observe, which an export does not, so it is asked only if no bookmark was read.
