@@ -179,7 +179,8 @@ fn a_flush_that_conflicts_gets_its_own_round_and_fails_alone() {
     let refused = Context { refuses_flush: true, ..Context::default() };
     let answers = memory.round(&[job_batch(&["FLUSHDB", "SET b 1"])], &refused);
     assert!(matches!(answers[0][0].as_ref().unwrap().reply, Reply::Error(_)));
-    assert_eq!(memory.run("EXISTS a b"), Reply::Integer(2));
+    assert!(answers[0][1].is_none(), "the next job is left for the next round, and does not fail");
+    assert_eq!(memory.run("EXISTS a"), Reply::Integer(1));
 }
 
 #[test]
