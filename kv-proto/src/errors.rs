@@ -410,14 +410,16 @@ impl From<ServiceError> for Explained {
 }
 
 /// Says what a request does at a stage of [`ServiceError::DeadlineExceeded`].
-fn describe_stage(stage: &str) -> &str {
-    match stage {
+fn describe_stage(stage: &str) -> String {
+    let known = match stage {
         "queue" => "waited in a queue",
         "propose" => "waited for a majority to commit it",
         "read" => "waited for its read",
         "forward" => "waited for the node that it was forwarded to",
-        _ => "waited for a response",
-    }
+        "transport" => "waited for a response",
+        other => return format!("was in {other}"),
+    };
+    known.to_owned()
 }
 
 impl ServiceError {
