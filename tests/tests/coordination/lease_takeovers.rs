@@ -62,6 +62,12 @@ async fn live_leases_take_keys_over_from_each_other() -> Result<()> {
     }))
     .await?;
 
+    // The batch's own lock on a lease must not block the read of that lease.
+    for lease in leases.iter().skip(1) {
+        app.put("z", "permanent").await?;
+        app.batch().delete(lease.key()).put_leased("z", "last", *lease).await?;
+    }
+
     // The batch writes the lease in one shard, and takes a key over for it in the other.
     let lease = *leases.first().context("a lease")?;
     app.revoke_lease(lease).await?;

@@ -30,8 +30,8 @@ use kv_raft::transaction::Commit;
 
 use super::attachments::{attached, guarded_leases};
 use super::key_writes::KeyWrite;
-use super::kind;
 use super::writes::{Writes, heads_range, no_other_heads, range_of};
+use super::{key_writes, kind};
 
 /// One shard's part of a cross-shard transaction.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -53,6 +53,8 @@ pub struct TransactionPart {
     pub pin: Option<Box<SnapshotPin>>,
     /// The leases that the part attaches keys to, and that the transaction requires to exist or creates.
     pub guarded_leases: Vec<u64>,
+    /// The part deletes or renews a lease that another participant may have to read, so it must lock that lease last.
+    pub prepares_last: bool,
 }
 
 impl TransactionPart {
@@ -119,15 +121,25 @@ pub fn parts(
     if !otherwise.is_empty() {
         parts.values_mut().for_each(|part| _ = part.otherwise.get_or_insert_default());
     }
-    let guarded: BTreeSet<LeaseId> = guarded_leases(request).collect();
-    if !guarded.is_empty() {
-        for part in parts.values_mut() {
-            let leases = attached(part.all_operations().filter_map(KeyWrite::of));
-            part.guarded_leases = leases.intersection(&guarded).map(|lease| lease.0).collect();
-        }
-    }
+    plan_lease_reads(request, &mut parts);
     let primary = primary.and_then(|primary| parts.remove_entry(&primary));
     Ok(primary.into_iter().chain(parts).collect())
+}
+
+/// Marks the leases that participants need not read, and the parts whose locks would block the other reads.
+fn plan_lease_reads(request: &Request, parts: &mut BTreeMap<ShardId, TransactionPart>) {
+    let all = attached(key_writes(request));
+    if all.is_empty() {
+        return;
+    }
+    let guarded: BTreeSet<LeaseId> = guarded_leases(request).collect();
+    for part in parts.values_mut() {
+        let leases = attached(part.all_operations().filter_map(KeyWrite::of));
+        part.guarded_leases = leases.intersection(&guarded).map(|lease| lease.0).collect();
+        let is_read = |lease: LeaseId| all.contains(&lease) && !guarded.contains(&lease);
+        let locks_a_read = part.all_operations().filter_map(|operation| LeaseId::of_key(operation.key())).any(is_read);
+        part.prepares_last = locks_a_read;
+    }
 }
 
 fn check_count(parts: &BTreeMap<ShardId, TransactionPart>) -> Result<(), ServiceError> {

@@ -32,7 +32,7 @@ use kv_raft::failpoint;
 use kv_raft::transaction::{Attempt, encode_participants};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::protocol::{self, Participants as _, Resolution};
+use super::protocol::{self, Participants as _, Resolution, Vote};
 use super::reference::TransactionRef;
 use crate::requests::parts::{TransactionPart, Verdict, parts, parts_of_snapshot, response};
 use crate::requests::{self, counters};
@@ -264,7 +264,11 @@ impl Server {
             own.lease_caller.clone_from(&header.lease_caller);
             self.prepare(request, part, by)
         });
-        let answers = join_all(prepares).await;
+        let answers = if parts.iter().any(|(_, part)| part.prepares_last) {
+            Box::pin(in_two_rounds(prepares.collect(), parts)).await
+        } else {
+            join_all(prepares).await
+        };
         after_all_votes();
         kv_raft::stall_point!("transact.prepared");
         let reported = answers.iter().flatten().filter_map(|answer| answer.header.as_ref());
@@ -323,6 +327,20 @@ impl Server {
             }
         }
     }
+}
+
+/// Sends the prepares of the parts that prepare last only after all others have voted. Returns the votes in order.
+async fn in_two_rounds(prepares: Vec<impl Future<Output = Vote>>, parts: &[(ShardId, TransactionPart)]) -> Vec<Vote> {
+    let mut first = Vec::new();
+    let mut last = Vec::new();
+    for (position, (prepare, (_, part))) in prepares.into_iter().zip(parts).enumerate() {
+        let round = if part.prepares_last { &mut last } else { &mut first };
+        round.push(async move { (position, prepare.await) });
+    }
+    let mut votes = join_all(first).await;
+    votes.extend(join_all(last).await);
+    votes.sort_by_key(|(position, _)| *position);
+    votes.into_iter().map(|(_, vote)| vote).collect()
 }
 
 /// The failpoint after one participant's vote, for ordinary and staged transactions.
