@@ -16,9 +16,10 @@
 //! (`abort`).
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::{join_all, try_join, try_join_all};
+use futures::future::{join, join_all, try_join, try_join_all};
 use kv_client::latest::admin::{
     GetCatalogRequest, Keyspace, KeyspaceLink, LinkRole, ListNodesRequest, NodeListing, NodeState,
 };
@@ -29,7 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::abort::FencedStandby;
 use crate::error::{ErrorContext as _, MirrorError, Result};
 use crate::follower::{Follower, Replication};
-use crate::pair::{LinkOptions, Pair, STANDBY_ROLES, is_linked, keyspaces, set_link};
+use crate::pair::{LinkOptions, Pair, STANDBY_ROLES, current_keyspace, is_linked, keyspaces, set_link};
 use crate::standby::{check_recreated, make_writable, tidy_up, with_retries};
 use crate::state::{Phase, State};
 use crate::writer::read;
@@ -124,10 +125,7 @@ async fn open(target: &Client, successor: &Successor) -> Result<()> {
 
 /// Fails if the primary was unfrozen without a fence: with `--force`, or by kvctl 0.1.1 or earlier.
 async fn check_still_closed(source: &Client, frozen: &[FrozenKeyspace]) -> Result<()> {
-    let promoted = promoted(source).await;
-    // A lower number is from a node that lags.
-    let is_reopened = |one: &&FrozenKeyspace| promoted.get(&one.name).is_some_and(|number| *number > one.number);
-    let reopened: Vec<_> = frozen.iter().filter(is_reopened).map(|one| one.name.as_str()).collect();
+    let reopened = reopened(source, frozen).await;
     if reopened.is_empty() {
         return Ok(());
     }
@@ -136,6 +134,14 @@ async fn check_still_closed(source: &Client, frozen: &[FrozenKeyspace]) -> Resul
         reopened.join(", ")
     );
     Err(MirrorError::refused(why, "stop the clients of one cluster, and export the writes that only that cluster has"))
+}
+
+/// Returns the keyspaces of the primary that another process has unfrozen.
+async fn reopened<'f>(source: &Client, frozen: &'f [FrozenKeyspace]) -> Vec<&'f str> {
+    let promoted = promoted(source).await;
+    // A lower number is from a node that lags.
+    let is_reopened = |one: &&FrozenKeyspace| promoted.get(&one.name).is_some_and(|number| *number > one.number);
+    frozen.iter().filter(is_reopened).map(|one| one.name.as_str()).collect()
 }
 
 /// Returns the link number of each keyspace that has taken over, or nothing if the cluster does not respond.
@@ -255,12 +261,12 @@ async fn freeze(pair: &Pair, copies: &[Replication<'_>], frozen: &mut Vec<Frozen
     let source = &pair.source.client;
     let link = pair.target.link(LinkRole::HandedOver).await?;
     let listed = keyspaces(source).await?;
-    let link = &link;
-    let linked = copies.iter().map(|copy| with_retries(move || set_link(source, copy.name(), link.clone())));
+    let find = |name: &str| listed.iter().find(|keyspace| keyspace.name == name).cloned().unwrap_or_default();
+    let linked = copies.iter().map(|copy| freeze_one(source, copy.name(), &link, find(copy.name()).epoch));
     let mut ended = Ok(());
     for (copy, linked) in copies.iter().zip(join_all(linked).await) {
         let name = copy.name().to_owned();
-        let before = listed.iter().find(|keyspace| keyspace.name == name).cloned().unwrap_or_default();
+        let before = find(&name);
         match linked {
             Ok(linked) => {
                 let number = linked.link.unwrap_or_default().number;
@@ -275,6 +281,26 @@ async fn freeze(pair: &Pair, copies: &[Replication<'_>], frozen: &mut Vec<Frozen
         }
     }
     ended
+}
+
+/// Freezes a keyspace that had this epoch. An attempt with an unknown outcome is not repeated if an operator has undone it.
+async fn freeze_one(source: &Client, name: &str, link: &KeyspaceLink, epoch: u64) -> Result<Keyspace> {
+    let is_retry = AtomicBool::new(false);
+    with_retries(|| async {
+        if is_retry.swap(true, Ordering::Relaxed)
+            && let Some(current) = current_keyspace(source, name).await?.and_then(|keyspace| keyspace.link)
+            && current.role() == LinkRole::TookOver
+            && current.number > epoch
+        {
+            return Err(aborted(name));
+        }
+        set_link(source, name, link.clone()).await
+    })
+    .await
+}
+
+fn aborted(names: &str) -> MirrorError {
+    MirrorError::refused(format!("another process has aborted the switchover of {names}"), CHECK_ADVICE)
 }
 
 /// Returns whether the freeze with this link number has directly replaced the record `before`, and no other freeze. The
@@ -364,7 +390,8 @@ async fn roll_back(
     error: MirrorError,
 ) -> MirrorError {
     // An operator may have promoted the standby while this process was stalled.
-    let promoted = promoted(&pair.target.client).await;
+    let (promoted, reopened) = join(promoted(&pair.target.client), reopened(&pair.source.client, frozen)).await;
+    let error = if reopened.is_empty() { error } else { aborted(&reopened.join(", ")) };
     let unfreezing = successors.iter().filter_map(|successor| {
         let one = frozen.iter().find(|one| one.name == successor.follower.name())?;
         Some(async { (one.name.as_str(), unfreeze(pair, successor, one, promoted.contains_key(&one.name)).await) })

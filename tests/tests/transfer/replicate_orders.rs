@@ -4,6 +4,7 @@
 //! Not here: switchovers that nothing disturbs (`replicate`).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -36,6 +37,8 @@ struct Hold {
     link: Vec<u8>,
     held: Notify,
     is_released: watch::Sender<bool>,
+    /// The released request is not forwarded, and its connection is closed.
+    is_lost: AtomicBool,
 }
 
 /// Forwards connections to a node.
@@ -50,8 +53,9 @@ impl Relay {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?.to_string();
         let link = KeyspaceLink { role: role.into(), cluster_id: other.id.clone(), ..KeyspaceLink::default() };
+        let is_released = watch::Sender::new(false);
         let hold =
-            Arc::new(Hold { link: link.encode_to_vec(), held: Notify::new(), is_released: watch::Sender::new(false) });
+            Arc::new(Hold { link: link.encode_to_vec(), held: Notify::new(), is_released, is_lost: false.into() });
         let mut task = JoinSet::new();
         task.spawn(accept(listener, target.address.clone(), Arc::clone(&hold)));
         Ok(Self { address, hold, _task: task })
@@ -92,6 +96,9 @@ async fn forward(mut client: TcpStream, mut server: TcpStream, hold: Arc<Hold>) 
                     .wait_for(|is_released| *is_released)
                     .await
                     .map_err(std::io::Error::other)?;
+                if hold.is_lost.swap(false, Ordering::Relaxed) {
+                    return Err(std::io::ErrorKind::ConnectionAborted.into());
+                }
             }
             to_server.write_all(data).await?;
         }
@@ -274,6 +281,27 @@ async fn a_late_freeze_is_not_rolled_back_while_another_switchover_can_complete(
     ensure!(failed.code == Some(1) && failed.stderr.contains("could not be re-enabled"), "{failed:?}");
     takeover.release(second).await?;
     finish(primary, standby, [false, true]).await
+}
+
+/// The test makes the freeze itself, so that to the switchover only the response is lost.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_freeze_with_an_unknown_outcome_is_not_repeated_after_an_abort() -> Result<()> {
+    let (primary, standby) = pair(Settings::default()).await?;
+    let freeze = Relay::start(&primary, &standby, LinkRole::HandedOver).await?;
+    let switching = switchover(&standby.address, &freeze.address);
+    freeze.held().await?;
+    let link = KeyspaceLink {
+        role: LinkRole::HandedOver.into(),
+        cluster_id: standby.id.clone(),
+        address: standby.address.clone(),
+        ..KeyspaceLink::default()
+    };
+    primary.set_link(link).await?;
+    primary.run(ABORT, 0).await?;
+    freeze.hold.is_lost.store(true, Ordering::Relaxed);
+    let failed = freeze.release(switching).await?;
+    ensure!(failed.code == Some(1) && failed.stderr.contains("has aborted the switchover"), "{failed:?}");
+    finish(primary, standby, [true, false]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -137,8 +137,8 @@ impl Context {
         let force = "if no client can write to the standby, --force makes this cluster writable anyway";
         fence_standby(&pair, frozen).await.map_err(|error| match error {
             MirrorError::Refused { why, advice } => Failure::no("REFUSED", why).advise(format!("{advice}; {force}")),
-            MirrorError::Cluster { doing, error } => {
-                let doing = format!("keep the standby at {} from taking over: {doing}", pair.target.address);
+            MirrorError::Cluster { error, .. } => {
+                let doing = format!("fence the standby at {}", pair.target.address);
                 error.read(&doing).advise(format!("the --from options give its address and credentials; {force}"))
             }
             MirrorError::NotYet(_) | MirrorError::Overtaken(_) => failed(error),
