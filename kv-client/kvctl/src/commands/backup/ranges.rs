@@ -54,13 +54,21 @@ fn period_json(keyspace: &KeyspaceCoverage, period: &RestorablePeriod) -> Value 
 }
 
 /// Describes the last gap after an archived period, or after the last backup. Backups from before the archive began have
-/// no gaps between them.
+/// no gaps between them. A running archiver takes a moment to reach a new backup.
 fn gap(keyspace: &KeyspaceCoverage) -> Option<String> {
     let name = values::show(keyspace.name.as_bytes());
     let last = keyspace.periods.last()?;
     if last.ends_in_gap {
         let since = human::datetime(last.range.until_ms);
         return Some(format!("The archive of {name} has a gap after {since}. Make a backup to restore later times."));
+    }
+    if let [.., before, last] = keyspace.periods.as_slice()
+        && last.range.until_ms == last.range.from_ms
+        && before.range.until_ms > before.range.from_ms
+        && !before.ends_in_gap
+    {
+        let (from, until) = (human::datetime(before.range.from_ms), human::datetime(before.range.until_ms));
+        return Some(format!("The archive of {name} restores {from} to {until}, and has not reached the last backup."));
     }
     let pairs = keyspace.periods.iter().zip(keyspace.periods.iter().skip(1));
     let mut gaps = pairs.filter(|(before, _)| before.ends_in_gap && before.range.until_ms > before.range.from_ms);

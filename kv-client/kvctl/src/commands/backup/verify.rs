@@ -90,9 +90,10 @@ impl Context {
             format!("backup {id} is intact{archive}{opens}{but}{caveats}")
         })?;
         if let Some(needs) = needs.filter(|_| !is_decrypted) {
-            self.output.note(&format!(
-                "{needs}\nAn archive may need later keys. To test all, repeat this command with --keys FILE for each."
-            ));
+            let later =
+                if has_archive { "The archive may need later keys, which backup list -o json names. " } else { "" };
+            self.output
+                .note(&format!("{needs}\n{later}To test the keys, repeat this command with --keys FILE for each."));
         }
         Ok(Exit::Ok)
     }
