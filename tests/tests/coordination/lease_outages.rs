@@ -1,5 +1,6 @@
 //! Time in which a renewal could not be served does not count against the owner of a lease.
 
+use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -14,6 +15,7 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::bad_disk::BadDisk;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::time::{sleep, timeout};
 
 const TTL: Duration = Duration::from_secs(4);
@@ -63,6 +65,28 @@ async fn a_stall_without_an_election_ends_no_lease() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_short_loss_of_quorum_ends_no_lease() -> Result<()> {
     stall(3, |node, leader| node != leader).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kvctl_keeps_renewing_through_a_stall() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let lease = cluster.client().await?.keyspace("default").lease(TTL).grant().await?;
+    let arguments = ["--timeout", "2s", "lease", "keep-alive", &lease.to_string()];
+    let mut command = kvctl::command(&cluster.endpoints(), &arguments)?;
+    let mut running = command.args(arguments).stderr(Stdio::piped()).spawn()?;
+    let mut lines = BufReader::new(running.stderr.take().context("no standard error")?).lines();
+    let mut expect = async |text: &str| {
+        let line = timeout(HANG_TIMEOUT, lines.next_line()).await??.unwrap_or_default();
+        ensure!(line.contains(text), "{line}");
+        Ok(())
+    };
+    expect("renewing lease").await?;
+    cluster.node(1).pause()?;
+    expect("and retrying").await?;
+    cluster.node(1).resume()?;
+    expect("is renewed again").await?;
+    kvctl::stop(running).await?;
+    cluster.finish().await
 }
 
 /// A slow disk stands for any backlog in the leader's queue, such as large deletions.

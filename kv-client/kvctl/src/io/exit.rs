@@ -352,6 +352,13 @@ impl Explain for kv_client::Error {
     }
 }
 
+/// Returns whether the error may end by itself, such as a lost connection or an election.
+pub(crate) fn is_transient(error: &kv_client::Error) -> bool {
+    error.service().is_none_or(|error| {
+        error.retry_after().is_some() || matches!(error, kv_client::ServiceError::DeadlineExceeded { .. })
+    })
+}
+
 /// Converts an error that arose in the client: a usage error, connection failure or timeout.
 fn client_failure(error: &kv_client::Error) -> Failure {
     if let kv_client::Error::Usage { why } = error {

@@ -3,7 +3,6 @@
 //!
 //! Not here: attaching a key to a lease (`put_get_del`, `lifetime`).
 
-use std::pin::pin;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -14,12 +13,15 @@ use tokio::time::sleep;
 
 use crate::context::Context;
 use crate::context::signals;
-use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::exit::{Exit, Explain as _, Failure, is_transient};
 use crate::io::lifetime::{millis, parse_lease};
 use crate::io::output::Grid;
 
 /// Number of renewals within one TTL.
 const RENEWALS_PER_TTL: u32 = 3;
+
+/// The pause after a renewal that failed.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Subcommands of `lease`.
 #[derive(Clone, Debug, Subcommand)]
@@ -56,6 +58,10 @@ fn not_found(id: LeaseId) -> Failure {
         .advise("kvctl lease list shows the leases; kvctl lease grant creates one")
 }
 
+fn not_renewed(id: LeaseId, error: &kv_client::Error) -> Failure {
+    error.write(&format!("renew lease {id}"))
+}
+
 impl Context {
     /// Checks that the lease exists, because a key attached to a missing lease would be deleted at once.
     pub(crate) async fn check_lease(&self, lease: Option<LeaseId>) -> Result<(), Failure> {
@@ -67,7 +73,6 @@ impl Context {
     /// Runs `lease`.
     pub(crate) async fn lease(&self, command: &LeaseCommand) -> Result<Exit, Failure> {
         let here = self.here();
-        let mut is_announced = false;
         match command {
             LeaseCommand::List => {
                 let leases = here.leases().await.map_err(|error| error.read("list leases"))?;
@@ -82,24 +87,19 @@ impl Context {
                 self.output.show(json!({ "id": id.to_string(), "ttl_ms": millis(*ttl) }), |_| id.to_string())?;
             }
             LeaseCommand::KeepAlive { id, once } => {
-                let mut stopped = pin!(signals::requested(self.session));
-                loop {
-                    let renewed = here.renew_lease(*id).await;
-                    let renewed = renewed.map_err(|error| error.write(&format!("renew lease {id}")))?;
-                    let ttl = renewed.ok_or_else(|| not_found(*id))?;
-                    if *once {
-                        let json = json!({ "id": id.to_string(), "ttl_ms": millis(ttl) });
-                        self.output.show(json, |_| format!("lease {id} is renewed for {}", human::left(ttl)))?;
-                        break;
-                    }
-                    if !std::mem::replace(&mut is_announced, true) {
-                        self.output.note(&format!("renewing lease {id}; press Ctrl-C to stop"));
-                    }
-                    tokio::select! {
-                        () = sleep(ttl / RENEWALS_PER_TTL) => {}
-                        signal = &mut stopped => return Ok(signal),
-                    }
+                let renewed = here.renew_lease(*id).await.map_err(|error| not_renewed(*id, &error))?;
+                let ttl = renewed.ok_or_else(|| not_found(*id))?;
+                if !*once {
+                    let stopped = signals::requested(self.session);
+                    self.output.note(&format!("renewing lease {id}; press Ctrl-C to stop"));
+                    return tokio::select! {
+                        biased;
+                        signal = stopped => Ok(signal),
+                        failure = self.keep_renewing(*id, ttl) => Err(failure),
+                    };
                 }
+                let json = json!({ "id": id.to_string(), "ttl_ms": millis(ttl) });
+                self.output.show(json, |_| format!("lease {id} is renewed for {}", human::left(ttl)))?;
             }
             LeaseCommand::Revoke { id } => {
                 let revoked =
@@ -111,6 +111,33 @@ impl Context {
             }
         }
         Ok(Exit::Ok)
+    }
+
+    /// Renews a lease until it has ended or the cluster refuses. An outage does not count against the lease, so the
+    /// renewals continue through it.
+    async fn keep_renewing(&self, id: LeaseId, ttl: Duration) -> Failure {
+        let here = self.here();
+        let mut pause = ttl / RENEWALS_PER_TTL;
+        let mut is_failing = false;
+        loop {
+            sleep(pause).await;
+            match here.renew_lease(id).await {
+                Ok(Some(ttl)) => {
+                    pause = ttl / RENEWALS_PER_TTL;
+                    if std::mem::take(&mut is_failing) {
+                        self.output.note(&format!("lease {id} is renewed again"));
+                    }
+                }
+                Ok(None) => return not_found(id),
+                Err(error) if is_transient(&error) => {
+                    pause = RETRY_BACKOFF;
+                    if !std::mem::replace(&mut is_failing, true) {
+                        self.output.warn(&format!("cannot renew lease {id}, and retrying: {error}"));
+                    }
+                }
+                Err(error) => return not_renewed(id, &error),
+            }
+        }
     }
 }
 

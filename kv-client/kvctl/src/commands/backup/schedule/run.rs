@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::context::Context;
-use crate::io::exit::{Explain as _, Failure};
+use crate::io::exit::{Explain as _, Failure, is_transient};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -115,11 +115,4 @@ fn waiting_for(run: &BackupRun) -> Option<String> {
         BackupRunState::Running => Some(format!("node {} to copy the keys to {}", run.node_id, run.target)),
         BackupRunState::Unspecified | BackupRunState::Done | BackupRunState::Failed => None,
     }
-}
-
-/// Returns whether the error may end by itself, such as a lost connection or an election.
-fn is_transient(error: &kv_client::Error) -> bool {
-    error
-        .service()
-        .is_none_or(|error| error.retry_after().is_some() || matches!(error, ServiceError::DeadlineExceeded { .. }))
 }
