@@ -157,6 +157,8 @@ class Pipelines(unittest.TestCase):
 
 
 class HeldCommands(unittest.TestCase):
+    """Commands that a node holds while it waits."""
+
     def test_a_command_whose_client_has_given_up_is_not_applied_beside_its_second_copy(self) -> None:
         with redis_cluster() as nodes:
             control(nodes, "keyspace", "create", "redis0", "--shards=2", "--replicas=1")

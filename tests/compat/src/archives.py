@@ -11,7 +11,7 @@ import tarfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -62,7 +62,7 @@ def faults(cluster: Cluster, expected: dict[str, Any], copy: str, at_least_ms: i
     until_ms = next(one["until_ms"] for one in listed if one["keyspace"] == KEYSPACE)
     found = [] if until_ms >= at_least_ms else [f"the list ends at {until_ms}, before the write at {at_least_ms}"]
     written = {key for key, ms in expected["written_ms"].items() if ms <= until_ms}
-    shown = datetime.fromtimestamp(until_ms // 1000, timezone.utc).strftime("%Y-%m-%dT%H:%M:%S")
+    shown = datetime.fromtimestamp(until_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S")
     for name, at in ((f"{copy}-listed", f"{shown}.{until_ms % 1000:03}Z"), (f"{copy}-latest", "latest")):
         done = cluster.run(f"kvctl backup restore {target} --only {KEYSPACE} --rename {KEYSPACE}={name} --at {at}")
         if done.returncode != 0:
