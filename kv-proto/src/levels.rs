@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 29;
+pub const NEWEST: u32 = 30;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -171,6 +171,9 @@ pub const RETAINED_SNAPSHOT_PINS: u32 = 29;
 /// and that its job batches have not expired.
 pub const REDIS_FENCES: u32 = 29;
 
+/// Leaders apply a tenant's space quota to each command of a Redis script, so a full tenant's scripts are admitted.
+pub const SCRIPT_QUOTAS: u32 = 30;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -190,7 +193,7 @@ const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST && ENCRYPTION_
 const _: () = assert!(KEPT_TENANT_KEYS <= NEWEST && LIVE_LIMITS <= NEWEST);
 const _: () = assert!(CALLER_RATE_LIMITS <= NEWEST && ALERT_WEBHOOK <= NEWEST && BOUNDED_ENTRIES <= NEWEST);
 const _: () = assert!(AUDIT_TRAILS <= NEWEST && NAMED_ATTEMPTS <= NEWEST && LEASE_GUARDS <= NEWEST);
-const _: () = assert!(RETAINED_SNAPSHOT_PINS <= NEWEST && REDIS_FENCES <= NEWEST);
+const _: () = assert!(RETAINED_SNAPSHOT_PINS <= NEWEST && REDIS_FENCES <= NEWEST && SCRIPT_QUOTAS <= NEWEST);
 const _: () = assert!(HISTORY <= NEWEST && QUERY_STATS <= NEWEST && TRANSIENT_REDIS_REFUSALS <= NEWEST);
 const _: () = assert!(BLOB_FILES <= NEWEST && RANGE_TOMBSTONES <= NEWEST && INGESTION <= NEWEST && PATCHES <= NEWEST);
 const _: () = assert!(REDIS_KEYSPACES <= NEWEST && SNAPSHOT_RELEASE <= NEWEST && MERGED_CHANGE_BUFFERS <= NEWEST);

@@ -19,3 +19,6 @@ pub const CIRCUIT_RETRY: &str = "; retrying it";
 
 /// The name of the background job that reclaims space and re-encrypts files.
 pub const REWRITE_JOB: &str = "file rewriting";
+
+/// Begins the `INTERNAL` error of a read that finds a value which none of its tenant's keys decrypts.
+pub const UNDECRYPTABLE: &str = "cannot decrypt a value";

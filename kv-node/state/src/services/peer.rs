@@ -291,7 +291,8 @@ impl PeerService for PeerApi {
         request: Request<FetchTenantKeysRequest>,
     ) -> Result<Response<FetchTenantKeysResponse>, Status> {
         check_secured(&request)?;
-        Ok(Response::new(FetchTenantKeysResponse { keys: self.shared.key_store.of_owner(request.get_ref().tenant_id) }))
+        let keys = self.shared.key_store.of_owner(request.get_ref().tenant_id);
+        Ok(Response::new(FetchTenantKeysResponse { keys, is_tenant_removed: false }))
     }
 
     async fn drop_tenant_keys(
