@@ -105,6 +105,12 @@ async fn redis_values_can_shrink(site: &Site, database: &Keyspace, elements: &[R
     ensure!(execute(&redis, "LPOP list").await? == *first);
     expect_list(&redis, "list", rest).await?;
 
+    let refused = refusal(execute(&redis, "EVAL redis.call('LPOP','list');redis.call('SET','a','1') 0").await)?;
+    ensure!(refused.contains("OOM") && refused.contains("quota"), "{refused}");
+    ensure!(execute(&redis, "EVAL_RO return(redis.call('LINDEX','list',0)) 0").await? == rest[0]);
+    ensure!(execute(&redis, "EVAL return(redis.call('LPOP','list')) 0").await? == rest[0]);
+    expect_list(&redis, "list", &rest[1..]).await?;
+
     // The sweep deletes the garbage row together with the owner row.
     site.run(&format!("--timeout {}s -k redis3 del list", NO_RETRY.as_secs())).await?;
     let has_rows = async |sort: Sort| {

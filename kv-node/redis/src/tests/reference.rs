@@ -14,6 +14,7 @@ differences from Redis. `COMMAND DOCS`, and `help` in redis-cli, show the same s
 
 A command marked † may use more storage. It is refused while the database's tenant is over its storage quota, as Redis refuses
 `denyoom` commands at `maxmemory`. `SORT` and the `GEORADIUS` commands are refused only if they store their result.
+A script or function is aborted with `OOM`, without effect, only if it calls such a command.
 ";
 
 /// The heading for each command group, in the order of the page.

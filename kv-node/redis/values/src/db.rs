@@ -60,6 +60,9 @@ pub struct Context {
     pub refusal: Option<String>,
     /// Exempts the commands that need no storage, such as `DEL` and `LPOP`, from `refusal`.
     pub allows_removal: bool,
+    /// The database's tenant has used up its space quota. The receiving node refuses the commands that need storage,
+    /// but cannot know those of a script.
+    pub is_tenant_full: bool,
     /// Only the first job is evaluated.
     pub takes_one: bool,
     /// A job that flushes the database gets a round of its own, so that other jobs do not share its conflicts.

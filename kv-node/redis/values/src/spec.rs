@@ -34,6 +34,8 @@ pub enum Flag {
     DenyOom,
     /// `DenyOom` applies only if a STORE option names a second key.
     OptionalStore,
+    /// The command runs a script, and `DenyOom` applies to each command that the script calls instead.
+    CallsCommands,
     /// The command takes a few microseconds for each argument, so it needs no thread of its own. Commands on hashes
     /// and sets do not qualify: they decode different pages each time, and may purge expired fields.
     Fast,

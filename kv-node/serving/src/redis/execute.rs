@@ -130,10 +130,17 @@ impl Executor {
             redis_version: announced_version(self.shared()),
             uses_old_formats: self.shared().host.context().level() < LARGE_REDIS,
             lacks_fences: self.shared().host.context().level() < REDIS_FENCES,
+            is_tenant_full: self.is_tenant_full(database),
             encryption_bytes: if database.cipher.is_some() { ENCRYPTION_OVERHEAD_BYTES } else { 0 },
             reply_retention_ms: Some(Limit::TimeoutMultipleMs.of(REPLY_RETENTION_MS)),
             ..Context::default()
         }
+    }
+
+    fn is_tenant_full(&self, database: &Database) -> bool {
+        let view = self.shared().view.load();
+        let tenant = view.policies().of(database.space.id.0).and_then(|policy| policy.tenant.as_ref());
+        tenant.is_some_and(|tenant| self.shared().quotas.is_full(tenant, std::time::Instant::now()))
     }
 
     /// Returns a round's Unix time in milliseconds. The log expires keys by the shard's time. If that is ahead, a TTL

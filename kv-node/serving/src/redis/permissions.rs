@@ -9,12 +9,14 @@ use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_node_state::security::audit::chain::Event;
 use kv_node_state::security::audit::{Repeatable, keyed};
 use kv_proto::errors::ServiceError;
+use kv_proto::levels::SCRIPT_QUOTAS;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::redis::v1::{Job, Rights};
 use kv_proto::pb::v1::UserRange;
 use kv_values::commands::find;
 use kv_values::round::may_write;
 use kv_values::rows::keyspace;
+use kv_values::spec::{Flag, Spec};
 
 use super::Redis;
 use crate::serve::RequestUsage;
@@ -75,11 +77,14 @@ impl Redis {
             return self.server.limit_caller(caller, &view);
         };
         let known = || job.commands.iter().filter_map(|command| Some((find(&command.words).ok()?, &command.words)));
+        // Leaders of earlier builds do not apply the quota to the commands of a script.
+        let is_left_to_leader =
+            |spec: &Spec| spec.flags.contains(&Flag::CallsCommands) && view.feature_levels().0 >= SCRIPT_QUOTAS;
         let used = RequestUsage {
             address,
             does: if job.is_transaction { "exec" } else { known().next().map_or("", |(spec, _)| spec.name) },
             is_write: may_write(job),
-            adds: known().any(|(spec, words)| spec.needs_storage(words)),
+            adds: known().any(|(spec, words)| spec.needs_storage(words) && !is_left_to_leader(spec)),
             keys: &|| known().flat_map(|(spec, words)| spec.keys.iter(words)).map(|key| &key[..]).collect(),
         };
         self.server.account(caller, &view, policy, &used)

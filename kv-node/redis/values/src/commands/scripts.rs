@@ -45,11 +45,11 @@ const NO_WRITES: &str = "no-writes";
 const NAME_BYTES: usize = 40;
 
 commands! {
-    "eval" -3 Script + DenyOom KEYS => eval,
+    "eval" -3 Script + DenyOom + CallsCommands KEYS => eval,
         "script numkeys [key [key ...]] [arg [arg ...]]", "Runs a Lua script atomically.";
-    "evalsha" -3 Script + DenyOom KEYS => eval,
+    "evalsha" -3 Script + DenyOom + CallsCommands KEYS => eval,
         "sha1 numkeys [key [key ...]] [arg [arg ...]]", "Runs a stored script, identified by its SHA-1.";
-    "eval_ro" -3 Script + DenyOom KEYS => eval,
+    "eval_ro" -3 Script + DenyOom + CallsCommands KEYS => eval,
         "script numkeys [key [key ...]] [arg [arg ...]]", "Runs a read-only Lua script.";
     "evalsha_ro" -3 Script KEYS => eval,
         "sha1 numkeys [key [key ...]] [arg [arg ...]]", "Runs a stored read-only script, identified by its SHA-1.";

@@ -16,6 +16,9 @@ use crate::value::pages::RowSource;
 /// script for every call.
 const EVAL_SCRIPT_TTL_MS: u64 = 7 * 24 * 3600 * 1000;
 
+const TENANT_FULL: &str = "OOM the storage space of this database's tenant has reached its quota, so a script may only \
+    read and delete: raise the quota with `kvctl tenant update`, or delete keys";
+
 pub(super) fn key(name: &str) -> Bytes {
     [&Sort::Script.prefix(), name.as_bytes()].concat().into()
 }
@@ -41,7 +44,12 @@ impl Db {
         Ok(row.map(|row| row.value))
     }
 
-    /// Stores a script. `is_loaded` is true for SCRIPT LOAD. EVAL by a read-only user stores nothing.
+    /// Aborts a script that calls a command which needs storage, if the tenant is at its space quota.
+    pub(crate) fn check_script_quota(&self) -> Result<()> {
+        if self.context.is_tenant_full { Err(CommandError::Abort(TENANT_FULL.to_owned())) } else { Ok(()) }
+    }
+
+    /// Stores a script. `is_loaded` is true for SCRIPT LOAD. EVAL by a read-only user or a full tenant stores nothing.
     pub fn keep_script(&mut self, name: &str, text: &Bytes, is_loaded: bool) -> Result<()> {
         if text.len() > VALUE_BYTES_MAX {
             return Err(format!("ERR the script has {} bytes; the limit is {VALUE_BYTES_MAX}", text.len()).into());
@@ -51,6 +59,9 @@ impl Db {
         }
         if let Some(why) = &self.context.refusal {
             return if is_loaded { Err(why.clone().into()) } else { Ok(()) };
+        }
+        if self.context.is_tenant_full && !is_loaded {
+            return Ok(());
         }
         let key = key(name);
         if self.stored_script(&key)?.is_none_or(|(_, expires)| is_loaded && expires.is_some()) {

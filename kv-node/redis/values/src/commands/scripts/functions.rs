@@ -24,7 +24,7 @@ use crate::errors::{NO_LIBRARY, Result, error};
 use crate::spec::Keys;
 
 commands! {
-    "fcall" -3 Script + DenyOom KEYS => call,
+    "fcall" -3 Script + DenyOom + CallsCommands KEYS => call,
         "function numkeys [key [key ...]] [arg [arg ...]]", "Runs a function of a library atomically.";
     "fcall_ro" -3 Script KEYS => call,
         "function numkeys [key [key ...]] [arg [arg ...]]", "Runs a function that has the no-writes flag.";

@@ -176,6 +176,9 @@ fn dispatch(db: &mut Db, words: &[Bytes], may_write: bool) -> errors::Result<Rep
         if !may_write {
             return Err(error("ERR Write commands are not allowed from read-only scripts."));
         }
+        if spec.needs_storage(words) {
+            db.check_script_quota()?;
+        }
         // A command charges the values that it stores, but not the key names in its notifications.
         db.hold(spec.keys.of(words).iter().map(|key| name.len() + key.len()).sum())?;
     }

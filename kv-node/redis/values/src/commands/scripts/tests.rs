@@ -336,3 +336,16 @@ fn a_script_that_outgrows_its_reservation_is_repeated_even_if_it_catches_the_err
         }
     }
 }
+
+#[test]
+fn the_script_of_a_full_tenant_reads_and_deletes_but_adds_nothing() {
+    let memory = Memory::default();
+    memory.run("MSET a 1 b 2");
+    let full = Context { is_tenant_full: true, ..Context::default() };
+    let eval = |script: &str| memory.execute(crate::memory::job(&[&format!("EVAL {script} 0")]), &full).reply;
+    assert_eq!(eval("return(redis.call('GET','a'))"), Reply::Bulk("1".into()));
+    let refused = eval("redis.call('DEL','a');redis.pcall('SET','c','3')");
+    assert!(matches!(&refused, Reply::Error(text) if text.starts_with("OOM")), "{refused:?}");
+    assert_eq!(eval("return(redis.call('DEL','a','b','c'))"), Reply::Integer(2));
+    assert_eq!(memory.count(&crate::rows::Sort::Script.prefix()), 0);
+}
