@@ -213,6 +213,30 @@ pub struct Records {
 }
 
 impl Records {
+    /// Returns a copy of a record.
+    #[must_use]
+    pub fn get(&self, key: RecordKey) -> Option<Record> {
+        match key {
+            RecordKey::Cluster => self.cluster.clone().map(Record::Cluster),
+            RecordKey::Node(id) => self.nodes.get(&id).cloned().map(Record::Node),
+            RecordKey::Keyspace(id) => self.keyspaces.get(&id).cloned().map(Record::Keyspace),
+            RecordKey::Shard(id) => self.shards.get(&id).cloned().map(Record::Shard),
+            RecordKey::Action(id) => self.actions.get(&id).cloned().map(Record::Action),
+            RecordKey::User(id) => self.users.get(&id).cloned().map(Record::User),
+            RecordKey::Role(id) => self.roles.get(&id).cloned().map(Record::Role),
+            RecordKey::Tenant(id) => self.tenants.get(&id).cloned().map(Record::Tenant),
+            RecordKey::BackupSchedule(id) => self.backup_schedules.get(&id).cloned().map(Record::BackupSchedule),
+        }
+    }
+
+    /// Whether a tenant was created and its record has since been removed. Ids are never reused, so an outdated
+    /// snapshot cannot be wrong about that.
+    #[must_use]
+    pub fn is_tenant_removed(&self, tenant_id: u64) -> bool {
+        let was_created = self.cluster.as_ref().is_some_and(|cluster| tenant_id < cluster.next_access_id);
+        was_created && !self.tenants.contains_key(&tenant_id)
+    }
+
     /// Inserts or replaces a record.
     pub fn insert(&mut self, record: Record, commit: Timestamp) {
         self.commits.insert(record.key(), commit);
@@ -306,6 +330,15 @@ mod tests {
             let value = Bytes::from(record.encode());
             assert_eq!(Record::decode(&record.key().encode(), &value), Ok(record));
         }
+    }
+
+    #[test]
+    fn a_tenant_that_is_newer_than_the_records_is_not_removed() {
+        let mut records = Records::default();
+        assert!(!records.is_tenant_removed(1));
+        records.cluster = Some(Cluster { next_access_id: 3, ..Default::default() });
+        records.tenants.insert(2, Tenant { tenant_id: 2, is_deleted: true, ..Default::default() });
+        assert_eq!([1, 2, 3].map(|id| records.is_tenant_removed(id)), [true, false, false]);
     }
 
     #[test]

@@ -23,8 +23,8 @@ use kv_proto::ids::NodeId;
 use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus, ShardLoad};
 use kv_proto::pb::raft::v1::{
     DropTenantKeysRequest, FetchCatalogRequest, FetchCatalogResponse, FetchLoadsRequest, FetchStatusRequest,
-    FetchStatusResponse, FetchTenantKeysRequest, Hello, IntroduceRequest, IntroduceResponse, JoinRequest, JoinResponse,
-    KeepTenantKeysRequest, ReplicaStepRequest, ReplicaStepResponse, TenantKey,
+    FetchStatusResponse, FetchTenantKeysRequest, FetchTenantKeysResponse, Hello, IntroduceRequest, IntroduceResponse,
+    JoinRequest, JoinResponse, KeepTenantKeysRequest, ReplicaStepRequest, ReplicaStepResponse, TenantKey,
 };
 use kv_proto::rpc::Rpc;
 use kv_raft::opaque::Opaque;
@@ -169,8 +169,12 @@ impl Peers {
     }
 
     /// Fetches a tenant's encryption keys from a node.
-    pub async fn fetch_tenant_keys(&self, node: NodeId, tenant_id: u64) -> Result<Vec<TenantKey>, ServiceError> {
-        Ok(self.request(node, FetchTenantKeysRequest { tenant_id }, STATUS_TIMEOUT).await?.keys)
+    pub async fn fetch_tenant_keys(
+        &self,
+        node: NodeId,
+        tenant_id: u64,
+    ) -> Result<FetchTenantKeysResponse, ServiceError> {
+        self.request(node, FetchTenantKeysRequest { tenant_id }, STATUS_TIMEOUT).await
     }
 
     /// Fetches the load of the shards that a node leads.

@@ -114,7 +114,7 @@ async fn finish_rotation(shared: &Arc<NodeShared>) -> io::Result<Vec<u64>> {
 pub async fn fetch_backup_keys(shared: &Arc<NodeShared>) -> io::Result<()> {
     let fetch = |node| shared.peers.fetch_tenant_keys(node, backup_key::OWNER);
     let fetched = join_all(other_members(shared).into_iter().map(fetch)).await;
-    let keys: Vec<_> = fetched.into_iter().flatten().flatten().collect();
+    let keys: Vec<_> = fetched.into_iter().flatten().flat_map(|response| response.keys).collect();
     shared
         .blocking(move |shared| shared.key_store.keep(&keys, &shared.keyring.secrets()).map_err(io::Error::other))
         .await

@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use kv_keys::backup_key;
 use kv_node_base::log;
 use kv_node_base::stalls;
-use kv_node_catalog::{CatalogView, ShardInfo};
+use kv_node_catalog::{CatalogView, ShardInfo, store};
 use kv_proto::bookmark::UNDO_PREFIX;
-use kv_proto::ids::{NodeId, ShardId};
+use kv_proto::ids::{NodeId, SYSTEM_SHARD, ShardId};
 use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::admin::v1::{Catalog, LinkRole};
 use kv_proto::pb::v1::RequestHeader;
@@ -24,7 +25,8 @@ use super::shared::NodeShared;
 /// Interval between passes. A new catalog version triggers one sooner.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the keys of an unknown tenant are kept: they may arrive before the catalog that lists the tenant.
+/// How long the keys of an unknown tenant are kept if no node confirms its removal: they may arrive before the catalog
+/// that lists the tenant.
 const UNKNOWN_TENANT_GRACE: Duration = Duration::from_secs(600);
 
 /// Passes between two size estimates, which come from the storage engine's tables.
@@ -52,7 +54,9 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     for round in 0_u32.. {
         shared.quotas.tick();
         let view = shared.view.load_full();
-        let mut is_done = drop_unknown(&shared, &view, &mut unknown);
+        let Some(mut is_done) = cancel.run_until_cancelled(drop_unknown(&shared, &view, &mut unknown)).await else {
+            return;
+        };
         for tenant in view.catalog().tenants.iter().filter(|tenant| tenant.is_sealed) {
             let Some(is_current) = cancel.run_until_cancelled(follow_keys(&shared, tenant)).await else { return };
             is_done &= is_current;
@@ -79,20 +83,45 @@ fn leaders(shared: &NodeShared) -> impl Iterator<Item = Arc<Replica>> {
 }
 
 /// Destroys the keys that have no record in the catalog, such as those of a tenant that was erased and deleted while this
-/// node was down. Returns false if that fails.
-fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<u64, Instant>) -> bool {
+/// node was down. Returns false while it keeps any.
+async fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<u64, Instant>) -> bool {
     let tenants = unknown_owners(shared.key_store.owners(), view.catalog());
     unknown.retain(|tenant, _| tenants.contains(tenant));
     let mut is_done = true;
     for tenant in tenants {
-        if unknown.entry(tenant).or_insert_with(Instant::now).elapsed() > UNKNOWN_TENANT_GRACE
-            && let Err(error) = shared.key_store.drop_owner(tenant, &shared.keyring.secrets())
-        {
+        let is_overdue = unknown.entry(tenant).or_insert_with(Instant::now).elapsed() > UNKNOWN_TENANT_GRACE;
+        if !is_overdue && !is_removal_confirmed(shared, view, tenant).await {
+            is_done = false;
+        } else if let Err(error) = shared.key_store.drop_owner(tenant, &shared.keyring.secrets()) {
             log::error!(%error, tenant, "the keys of an unknown tenant are not destroyed yet");
             is_done = false;
         }
     }
     is_done
+}
+
+/// Returns whether any replica of the catalog shows that a tenant's record was removed. The view alone cannot tell that
+/// from a tenant that it does not list yet.
+async fn is_removal_confirmed(shared: &NodeShared, view: &CatalogView, tenant: u64) -> bool {
+    if is_removed_locally(shared, tenant).await {
+        return true;
+    }
+    let Some(catalog) = view.shard(SYSTEM_SHARD) else { return false };
+    let nodes = catalog.descriptor.replicas.iter().map(|replica| NodeId(replica.node_id));
+    let ask = |node| shared.peers.fetch_tenant_keys(node, tenant);
+    let responses = join_all(nodes.filter(|node| *node != shared.node()).map(ask)).await;
+    responses.iter().flatten().any(|response| response.is_tenant_removed)
+}
+
+/// Returns whether this node's replica of the catalog shows that a tenant's record was removed.
+pub(crate) async fn is_removed_locally(shared: &NodeShared, tenant: u64) -> bool {
+    let is_listed = shared.view.load().catalog().tenants.iter().any(|listed| listed.tenant_id == tenant);
+    if is_listed || tenant == backup_key::OWNER {
+        return false;
+    }
+    let Ok(data) = shared.host.context().data().view(SYSTEM_SHARD) else { return false };
+    let loaded = kv_raft::blocking::spawn_blocking(move || store::load(&data)).await;
+    matches!(loaded, Ok(Ok(records)) if records.is_tenant_removed(tenant))
 }
 
 /// Returns the owners of keys that are neither a tenant of the catalog nor the cluster's backups. Returns none while
@@ -122,8 +151,8 @@ async fn follow_keys(shared: &NodeShared, tenant: &Tenant) -> bool {
     }
     let view = shared.view.load_full();
     for node in view.members().map(|node| NodeId(node.node_id)).filter(|node| *node != shared.node()) {
-        let Ok(keys) = shared.peers.fetch_tenant_keys(node, tenant.tenant_id).await else { continue };
-        match shared.key_store.keep(&keys, &secrets) {
+        let Ok(fetched) = shared.peers.fetch_tenant_keys(node, tenant.tenant_id).await else { continue };
+        match shared.key_store.keep(&fetched.keys, &secrets) {
             Ok(()) if shared.key_store.has(tenant.tenant_id, &tenant.key_ids) => return true,
             Ok(()) => {}
             Err(error) => log::error!(%error, tenant = tenant.name, "cannot store the tenant's encryption keys"),

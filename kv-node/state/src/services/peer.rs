@@ -41,7 +41,7 @@ use crate::cluster::membership::members;
 use crate::connections::limits::Peer;
 use crate::node::loads::led_here;
 use crate::node::status::status_since;
-use crate::node::{NodeShared, audit_handover, responders};
+use crate::node::{NodeShared, audit_handover, responders, tenants};
 use crate::security::access::caller::{Caller, unknown};
 use crate::security::access::credentials::JoinToken;
 use crate::security::audit::trail::Trail;
@@ -291,8 +291,9 @@ impl PeerService for PeerApi {
         request: Request<FetchTenantKeysRequest>,
     ) -> Result<Response<FetchTenantKeysResponse>, Status> {
         check_secured(&request)?;
-        let keys = self.shared.key_store.of_owner(request.get_ref().tenant_id);
-        Ok(Response::new(FetchTenantKeysResponse { keys, is_tenant_removed: false }))
+        let tenant = request.get_ref().tenant_id;
+        let is_tenant_removed = tenants::is_removed_locally(&self.shared, tenant).await;
+        Ok(Response::new(FetchTenantKeysResponse { keys: self.shared.key_store.of_owner(tenant), is_tenant_removed }))
     }
 
     async fn drop_tenant_keys(
