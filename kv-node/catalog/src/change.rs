@@ -3,7 +3,8 @@
 //! Invariants: a change applies only if every record that it writes or depends on ([`Change::watch`]) is unchanged
 //! since it was read. So a change is never applied to a state that it was not planned from.
 //!
-//! Not here: deciding on changes (`edits`, `cluster::controller`), proposing them to Raft (`store`).
+//! Not here: deciding on changes (`edits`, `cluster::controller`), keeping the references between records intact
+//! (`references`), proposing changes to Raft (`store`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

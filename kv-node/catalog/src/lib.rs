@@ -10,6 +10,7 @@
 //! Not here: deciding on changes (kv-node-planner), the replicas that a node runs (kv-node-state, `cluster::host`).
 
 pub mod store;
+pub mod references;
 pub mod change;
 pub mod current;
 pub mod cache_file;

@@ -1,8 +1,8 @@
 //! Reads and writes the catalog's records through a local replica of shard 1, the Raft group that stores cluster
 //! metadata.
 //!
-//! Invariants: a change applies atomically, or not at all if a record changed since it was read. The version returned
-//! with records is never newer than the records.
+//! Invariants: a change applies atomically, or not at all if a record changed since it was read. Every change
+//! passes [`references::enforce`]. The version returned with records is never newer than the records.
 //!
 //! The futures are boxed, so that they are compiled here and not again in each layer that awaits them.
 //!
@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use kv_node_base::refusals::refused;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::keys;
@@ -22,6 +23,7 @@ use kv_raft::types::LeaderInfo;
 
 use super::change::Change;
 use super::records::{Record, RecordKey, Records};
+use super::references::{self, ReferenceError};
 
 /// Retry hint for clients: about the duration of an election.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
@@ -41,6 +43,9 @@ pub enum StoreError {
     /// Nothing changed.
     #[error("{0}")]
     Refused(String),
+    /// Nothing changed, because the change would have broken a reference.
+    #[error(transparent)]
+    Reference(#[from] ReferenceError),
 }
 
 impl StoreError {
@@ -53,6 +58,7 @@ impl StoreError {
             Self::OutcomeUnknown => ServiceError::OutcomeUnknown { shard, retry_after: RETRY_AFTER },
             Self::Changed => ServiceError::Overloaded { queue: "the catalog".into(), retry_after: RETRY_AFTER },
             Self::Refused(why) => ServiceError::Internal { why, outcome: Outcome::NotApplied },
+            Self::Reference(error) => refused(error.to_string()),
         }
     }
 }
@@ -102,8 +108,9 @@ async fn propose(replica: &Replica, base: &Records, change: &Change) -> Result<u
     if change.is_empty() {
         return Ok(base.version);
     }
+    let change = references::enforce(base, change)?;
     failpoint!("catalog.change", await);
-    match replica.propose(encode(base, change)).await.map_err(propose_error)? {
+    match replica.propose(encode(base, &change)).await.map_err(propose_error)? {
         Reply::Written { commit, .. } => Ok(commit.0),
         Reply::Refused { .. } => Err(StoreError::Changed),
         Reply::SessionStale

@@ -3,7 +3,8 @@
 //! Deterministic: edits use no clock, randomness, disk or network.
 //!
 //! Invariants:
-//! - each change is conditional on every record that the decision used;
+//! - each change is conditional on every record that the decision used. The catalog adds the conditions and writes for
+//!   the references between records ([`kv_node_catalog::references`]);
 //! - a request that would lose quorum or data is refused, unless it forces the safety check that the refusal names;
 //! - at most one action (a multi-step operation, such as a replica move) runs on a shard.
 //!

@@ -67,6 +67,7 @@ pub(super) type ScriptResult = Result<String, Box<dyn Error>>;
 
 impl World {
     pub(super) fn apply(&mut self, base: &Records, change: &Change) -> Result<(), String> {
+        let change = kv_node_catalog::references::enforce(base, change).map_err(|error| error.to_string())?;
         for (key, at) in change.conditions(base) {
             if self.records.commits.get(&key).copied() != at {
                 return Err(format!("{key:?} changed"));

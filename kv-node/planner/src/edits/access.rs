@@ -54,10 +54,8 @@ pub fn save_user(records: &Records, request: &SaveUserRequest) -> Result<(Change
         user.password_version += 1;
     }
     for name in &request.add_roles {
-        if name != ADMIN {
-            let role = records.roles.values().find(|role| role.name == *name).ok_or_else(|| missing("role", name))?;
-            // The role must not be deleted concurrently.
-            change.watch(RecordKey::Role(role.role_id));
+        if name != ADMIN && !records.roles.values().any(|role| role.name == *name) {
+            return Err(missing("role", name));
         }
         if !user.roles.contains(name) {
             user.roles.push(name.clone());
@@ -66,7 +64,6 @@ pub fn save_user(records: &Records, request: &SaveUserRequest) -> Result<(Change
     user.roles.retain(|name| !request.remove_roles.contains(name));
     if let Some(name) = &request.tenant {
         user.tenant_id = if name.is_empty() { 0 } else { tenants::by_name(records, name)?.tenant_id };
-        change.watch(RecordKey::Tenant(user.tenant_id));
     }
     if let Some(limit) = request.operations_per_second {
         check_rate_limit(level, limit)?;
@@ -115,6 +112,10 @@ pub fn save_role(records: &Records, request: &SaveRoleRequest) -> Result<(Change
         }
     };
     for named in &request.remove {
+        if let Some(id) = deleted_keyspace_id(records, &named.keyspace) {
+            role.grants.retain(|grant| grant.keyspace_id != id);
+            continue;
+        }
         let gone = grant(records, named, &mut change)?;
         let is_same = |grant: &Grant| grant.keyspace_id == gone.keyspace_id && grant.prefix == gone.prefix;
         if !role.grants.iter().any(|grant| is_same(grant) && grant.verbs.iter().any(|verb| gone.verbs.contains(verb))) {
@@ -143,17 +144,12 @@ pub fn save_role(records: &Records, request: &SaveRoleRequest) -> Result<(Change
     Ok((change, role))
 }
 
-/// Deletes a role and removes it from all users.
+/// Deletes a role. The catalog then removes it from all users.
 pub fn delete_role(records: &Records, name: &str) -> Result<Change, ServiceError> {
     ready(records)?;
     let role = records.roles.values().find(|role| role.name == name).ok_or_else(|| missing("role", name))?;
     let mut change = Change::default();
     change.delete(RecordKey::Role(role.role_id));
-    for user in records.users.values().filter(|user| user.roles.iter().any(|role| role == name)) {
-        let mut user = user.clone();
-        user.roles.retain(|role| role != name);
-        change.put(Record::User(user));
-    }
     Ok(change)
 }
 
@@ -265,6 +261,11 @@ pub fn set_security(records: &Records, mode: SecurityMode) -> Result<Change, Ser
     Ok(change)
 }
 
+/// Parses `#ID`, as which clients show the keyspace of a grant that an earlier release kept after its deletion.
+fn deleted_keyspace_id(records: &Records, name: &str) -> Option<u32> {
+    name.strip_prefix('#')?.parse().ok().filter(|id| *id != 0 && !records.keyspaces.contains_key(id))
+}
+
 fn grant(records: &Records, named: &NamedGrant, change: &mut Change) -> Result<Grant, ServiceError> {
     let keyspace_id = if named.keyspace.is_empty() {
         0
@@ -317,6 +318,7 @@ fn check_room(count: usize, what: &str) -> Result<(), ServiceError> {
 
 #[cfg(test)]
 mod tests {
+    use kv_node_catalog::references::enforce;
     use kv_proto::levels::ACCESS;
     use kv_proto::pb::admin::v1::{Keyspace, Node};
     use kv_proto::timestamp::Timestamp;
@@ -386,10 +388,12 @@ mod tests {
         let (change, user) = save_user(&records, &create("ann", &["reads", ADMIN])).unwrap();
         assert_ne!(user.user_id, role.role_id);
         // A deletion of the role that comes first is noticed.
+        let change = enforce(&records, &change).unwrap();
         assert!(change.conditions(&records).iter().any(|(key, _)| *key == RecordKey::Role(role.role_id)));
         records = change.applied_to(&records, Timestamp(3));
         assert!(matches!(save_user(&records, &create("ann", &[])), Err(ServiceError::AlreadyExists { .. })));
-        records = delete_role(&records, "reads").unwrap().applied_to(&records, Timestamp(4));
+        let deletion = enforce(&records, &delete_role(&records, "reads").unwrap()).unwrap();
+        records = deletion.applied_to(&records, Timestamp(4));
         assert_eq!(records.users[&user.user_id].roles, [ADMIN]);
     }
 

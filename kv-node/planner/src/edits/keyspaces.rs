@@ -101,7 +101,6 @@ pub fn create(
                 return Err(refused(format!("tenant {:?} has no encryption key", tenant.name)));
             }
             keyspace.tenant_id = tenant.tenant_id;
-            change.watch(RecordKey::Tenant(tenant.tenant_id));
         }
         (keyspace.audit, keyspace.max_age_seconds) = (request.audit, request.max_age_seconds);
     }
@@ -128,6 +127,10 @@ pub fn update(
         return replacement::advance(records, known, staging_id, request, now_ms);
     }
     let mut keyspace = known.clone();
+    let mut change = Change::default();
+    if request.detach_tenant() {
+        tenants::detach(records, &mut keyspace, &mut change)?;
+    }
     if request.audit != 0 {
         keyspace.audit = request.audit;
     }
@@ -161,7 +164,6 @@ pub fn update(
             lineage::succeed(&mut keyspace, restored_from, now_ms);
         }
     }
-    let mut change = Change::default();
     if keyspace != *known {
         keyspace.epoch += 1;
         change.put(Record::Keyspace(keyspace.clone()));

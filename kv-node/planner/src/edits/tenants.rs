@@ -156,6 +156,17 @@ pub fn delete(records: &Records, name: &str) -> Result<(Change, bool), ServiceEr
     Ok((change, tenant.has_keys()))
 }
 
+/// Removes a keyspace from its tenant, if an earlier release has let that tenant be deleted.
+pub(super) fn detach(records: &Records, keyspace: &mut Keyspace, change: &mut Change) -> Result<(), ServiceError> {
+    if let Some(tenant) = records.tenants.get(&keyspace.tenant_id).filter(|tenant| !tenant.is_deleted) {
+        let remedy = "copy its keys into a keyspace without a tenant instead";
+        return Err(refused(format!("keyspace {:?} belongs to tenant {:?}: {remedy}", keyspace.name, tenant.name)));
+    }
+    change.watch(RecordKey::Tenant(keyspace.tenant_id));
+    keyspace.tenant_id = 0;
+    Ok(())
+}
+
 /// Refuses to delete a tenant while nodes of an earlier build could destroy its keys.
 pub fn check_keys_can_be_kept(tenant: &Tenant, level: u32) -> Result<(), ServiceError> {
     if tenant.has_keys() && level < KEPT_TENANT_KEYS {

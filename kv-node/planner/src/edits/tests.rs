@@ -1,4 +1,5 @@
 mod lost_nodes;
+mod references;
 
 use bytes::Bytes;
 use kv_node_catalog::records::Records;

@@ -175,7 +175,7 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         is_restoring: None,
         pause_for_keyspace_id: None,
         replace_with_keyspace_id: None,
-        detach_tenant: false,
+        detach_tenant: None,
     };
     one(&call, call.change(request).await?.keyspace).await
 }

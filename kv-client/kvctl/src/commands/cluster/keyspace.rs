@@ -92,6 +92,9 @@ pub(crate) struct KeyspaceChanges {
     /// Replace a crashed leader at once, at the cost of slower lease reads: on or off
     #[arg(long, value_name = "MODE", hide_possible_values = true)]
     fast_failover: Option<FastFailoverArg>,
+    /// Remove the keyspace from a tenant that was deleted, as `kvctl doctor` advises
+    #[arg(long)]
+    detach_tenant: bool,
 }
 
 /// Parses a duration that is sent in whole seconds, where 0 turns the setting off.
@@ -117,6 +120,7 @@ impl KeyspaceChanges {
             leader_zones: self.leader_zones.as_ref().map(zones),
             retention_seconds: self.retention.map(|retention| retention.as_secs()),
             fast_failover: self.fast_failover.map(FastFailoverArg::is_on),
+            detach_tenant: self.detach_tenant.then_some(true),
             ..UpdateKeyspaceRequest::default()
         }
     }
@@ -246,7 +250,12 @@ impl Context {
         let warnings: Vec<_> = losses.iter().map(|loss| format!("keyspace {name}: discards {loss}")).collect();
         self.confirm_losses(&warnings, yes).await?;
         let zones = request.leader_zones.clone().unwrap_or_default().zones;
+        let detaches_tenant = request.detach_tenant();
         let changed = self.write(&format!("change keyspace {name}"), self.admin().update_keyspace(request)).await?;
+        if detaches_tenant && changed.keyspace.as_ref().is_some_and(|keyspace| keyspace.tenant_id != 0) {
+            let why = format!("keyspace {name} keeps its tenant, because a node's build lacks --detach-tenant");
+            return Err(Failure::no("REFUSED", why).advise("upgrade all nodes, and repeat the command"));
+        }
         failover::check_applied(fast_failover, changed.keyspace.as_ref())?;
         self.note_blocked_database(changed.keyspace.as_ref());
         self.note_empty_zones(&zones).await;

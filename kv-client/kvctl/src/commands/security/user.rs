@@ -51,7 +51,7 @@ pub(crate) enum UserCommand {
         #[arg(long, value_name = "KEYSPACE")]
         etcd_keyspace: Option<String>,
     },
-    /// Change a user's roles, password, rate limit or etcd keyspace
+    /// Change a user's roles, tenant, password, rate limit or etcd keyspace
     Update {
         /// User name
         name: String,
@@ -61,6 +61,9 @@ pub(crate) enum UserCommand {
         /// Remove a role; repeatable
         #[arg(long, value_name = "ROLE")]
         remove_role: Vec<String>,
+        /// The tenant whose connection quota applies to this user; '' for none
+        #[arg(long, value_name = "TENANT")]
+        tenant: Option<String>,
         /// Change the password, which invalidates the user's logins
         #[arg(long)]
         password: bool,
@@ -106,7 +109,7 @@ impl Context {
                 };
                 self.save_user(&format!("create user {name}"), request, "is created").await?;
             }
-            UserCommand::Update { name, add_role, remove_role, password, ops, etcd_keyspace } => {
+            UserCommand::Update { name, add_role, remove_role, tenant, password, ops, etcd_keyspace } => {
                 self.check_etcd_keyspace(etcd_keyspace.as_deref()).await?;
                 self.check_rate_limit(*ops).await?;
                 let request = SaveUserRequest {
@@ -114,6 +117,7 @@ impl Context {
                     password: if *password { Some(new_password(name)?) } else { None },
                     add_roles: add_role.clone(),
                     remove_roles: remove_role.clone(),
+                    tenant: tenant.clone(),
                     operations_per_second: *ops,
                     etcd_keyspace: etcd_keyspace.clone(),
                     ..Default::default()

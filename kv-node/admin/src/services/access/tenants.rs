@@ -121,6 +121,10 @@ impl AccessApi {
         self.admin.audit_refusal(&request, stored).await?;
         let decide = |records: &Records, message: &RotateTenantKeyRequest| {
             let tenant_id = tenants::by_name(records, &message.name)?.tenant_id;
+            // The name may have passed to another tenant since the nodes stored the key.
+            if !self.admin.shared().key_store.has(tenant_id, &[message.key_id]) {
+                return Err(refused(format!("tenant {:?} was deleted and created again: retry", message.name)));
+            }
             let (change, tenant) = tenants::add_key(records, tenant_id, message.key_id, message.only_opens)?;
             Ok((change, RotateTenantKeyResponse { tenant: Some(tenant), ..Default::default() }))
         };

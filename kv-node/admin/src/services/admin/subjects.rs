@@ -72,7 +72,7 @@ subjects! {
     CreateKeyspaceRequest "CreateKeyspace": name replicas retention_seconds shards tenant audit() max_age_seconds etcd
         fast_failover;
     UpdateKeyspaceRequest "UpdateKeyspace": name audit() max_age_seconds split() split_bytes leader_zones
-        retention_seconds is_restoring pause_for_keyspace_id replace_with_keyspace_id fast_failover;
+        retention_seconds is_restoring pause_for_keyspace_id replace_with_keyspace_id detach_tenant fast_failover;
     DeleteKeyspaceRequest "DeleteKeyspace": name;
     AddLearnerRequest "AddLearner": shard_id node_id;
     PromoteLearnerRequest "PromoteLearner": shard_id node_id;
