@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::archive::{Archive, SegmentEvent};
 use crate::error::{BackupError, ErrorContext as _, Result};
-use crate::keyspaces::{self, serves};
+use crate::keyspaces::{self, is_erased, serves};
 use crate::listing::of_cluster;
 use crate::newest::NewestBackups;
 use crate::plan::last_complete_millisecond;
@@ -53,7 +53,7 @@ pub enum ArchiveEvent<'a> {
     Reached(Timestamp),
     /// A keyspace is archived from this timestamp on. Restoring those changes requires a backup taken after it.
     Begins(&'a str, Timestamp),
-    /// A keyspace was deleted.
+    /// A keyspace was deleted, or its tenant was erased.
     Gone(&'a str),
     /// Part of the archiving failed and will be retried. The rest continues.
     Trouble(&'a BackupError),
@@ -77,7 +77,7 @@ pub enum KeyspaceEvent<'a> {
 /// # Errors
 /// If the target fails, the cluster keeps refusing the credentials, or a named keyspace does not exist or has no
 /// retention. A named keyspace that was deleted after it was backed up or archived is skipped, as long as another one
-/// remains. So is one that has lost its retention since.
+/// remains. So is one that has lost its retention since, and one whose tenant was erased.
 pub fn archive<'a>(
     client: &'a Client,
     target: &'a Target,
@@ -156,6 +156,11 @@ impl Archiver<'_> {
                 // The stored record also has the gaps since this archiver started.
                 let record = Record::read(self.target, archive).await?.unwrap_or(record);
                 Record { deleted_by: Some(catalog.version), ..record }.write(self.target, archive).await?;
+            }
+            for erased in catalog.keyspaces.iter().filter(|keyspace| is_erased(keyspace, &catalog.tenants)) {
+                if self.stop(erased.keyspace_id).is_some() {
+                    (self.report)(ArchiveEvent::Gone(&erased.name));
+                }
             }
             let (archivable, others): (Vec<_>, Vec<_>) =
                 selected(&catalog, self.only).into_iter().partition(|keyspace| keyspace.retention_seconds > 0);
@@ -356,11 +361,12 @@ fn is_deleted(catalog: &Catalog, keyspace_id: u32, record: &Record) -> bool {
     !exists && catalog.version > record.catalog_version
 }
 
-/// Returns the requested keyspaces that exist.
+/// Returns the requested keyspaces that exist and can be read.
 fn selected(catalog: &Catalog, only: &[String]) -> Vec<Keyspace> {
     let is_wanted = |keyspace: &&Keyspace| {
         serves(keyspace)
             && keyspace.keyspace_id != SYSTEM_KEYSPACE.0
+            && !is_erased(keyspace, &catalog.tenants)
             && keyspaces::is_chosen(keyspace, &catalog.tenants, only)
     };
     catalog.keyspaces.iter().filter(is_wanted).cloned().collect()
@@ -370,6 +376,10 @@ fn selected(catalog: &Catalog, only: &[String]) -> Vec<Keyspace> {
 fn check(catalog: &Catalog, only: &[String], records: &BTreeMap<u32, Record>) -> Result<()> {
     let mut chosen: Vec<_> = catalog.keyspaces.iter().filter(|keyspace| serves(keyspace)).cloned().collect();
     keyspaces::choose(&mut chosen, &catalog.tenants, only)?;
+    let erased: Vec<_> = chosen.extract_if(.., |keyspace| is_erased(keyspace, &catalog.tenants)).collect();
+    if let Some(keyspace) = erased.first().filter(|_| chosen.is_empty()) {
+        return Err(BackupError::refused(format!("the tenant of keyspace {} was erased", keyspace.name), ""));
+    }
     let advice = |name: &str| format!("set one with kvctl keyspace update {name} --retention 1h");
     let mut new = chosen.iter().filter(|keyspace| !records.contains_key(&keyspace.keyspace_id));
     if let Some(keyspace) = new.find(|keyspace| !only.is_empty() && keyspace.retention_seconds == 0) {
@@ -406,6 +416,18 @@ mod tests {
         assert!(!deleted(catalog(11, &[("a", 2, KeyspaceState::Ready)])));
         assert!(deleted(catalog(11, &[("a", 2, KeyspaceState::Deleting)])));
         assert!(deleted(catalog(11, &[("a", 3, KeyspaceState::Ready)])), "the name belongs to a new keyspace");
+    }
+
+    #[test]
+    fn a_named_keyspace_of_an_erased_tenant_is_skipped_as_long_as_another_one_remains() {
+        let mut catalog = catalog(1, &[("a", 2, KeyspaceState::Ready), ("b", 3, KeyspaceState::Ready)]);
+        catalog.keyspaces[1].tenant_id = 7;
+        catalog.keyspaces[1].retention_seconds = 0;
+        catalog.tenants.push(latest::access::Tenant { tenant_id: 7, is_erased: true, ..Default::default() });
+        let only = ["a".to_owned(), "b".to_owned()];
+        check(&catalog, &only, &BTreeMap::new()).unwrap();
+        assert_eq!(selected(&catalog, &only).iter().map(|one| one.keyspace_id).collect::<Vec<_>>(), [2]);
+        assert!(check(&catalog, &only[1..], &BTreeMap::new()).unwrap_err().to_string().ends_with("was erased"));
     }
 
     #[test]

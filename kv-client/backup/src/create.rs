@@ -10,7 +10,7 @@ use futures::future::LocalBoxFuture;
 use kv_client::latest::admin::{ListKeyspacesRequest, ListShardsRequest};
 use kv_client::latest::bulk::Limiter;
 use kv_client::latest::changefeed::barrier_timestamp;
-use kv_client::{Client, Consistency};
+use kv_client::{Client, Consistency, Keyspace};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::keyspace_range;
@@ -30,6 +30,7 @@ use crate::plan::{Plan, PlannedKeyspace, Range, id, position, to_text};
 use crate::progress::Progress;
 use crate::standby::{StandbyState, is_standby};
 use crate::target::Target;
+use crate::undecryptable;
 use crate::users::Users;
 
 use crate::snapshot::new_pin_id;
@@ -97,7 +98,11 @@ async fn run(
         begin(client, target, options, &keys, progress.bytes_per_second(), pins).await?
     };
     let made = make(client, target, &plan, &keys, users, progress, pins).await;
-    if matches!(made, Ok(_) | Err(BackupError::TooSlow(_) | BackupError::Refused { .. })) || options.whole_or_nothing {
+    let is_final = matches!(
+        made,
+        Ok(_) | Err(BackupError::TooSlow(_) | BackupError::Refused { .. } | BackupError::Undecryptable { .. })
+    );
+    if is_final || options.whole_or_nothing {
         pins.release().await;
     }
     // A write of the manifest that reported an error may have finished the backup all the same.
@@ -173,14 +178,19 @@ async fn copy(
         let user_keys = Cell::new(Some(0));
         let copier = KeyspaceCopier { target, plan, planned, keyspace, limiter, keys, progress, user_keys };
         let since = position(planned.since.as_deref(), &keys.key_names)?;
-        let changes = match since {
-            Some(since) => copier.changes(since).await?,
-            None => None,
+        let copying = async {
+            let changes = match since {
+                Some(since) => copier.changes(since).await?,
+                None => None,
+            };
+            match changes {
+                Some(changes) => Ok((true, changes)),
+                None => copier.all().await.map(|all| (false, all)),
+            }
         };
-        let is_incremental = changes.is_some();
-        let copied = match changes {
-            Some(changes) => changes,
-            None => copier.all().await?,
+        let (is_incremental, copied) = match copying.await {
+            Ok(copied) => copied,
+            Err(error) => return Err(name_undecryptable_key(&copier.keyspace, error).await),
         };
         check_not_recreated(client, planned).await?;
         let standby = standbys.remove(&planned.keyspace_id);
@@ -188,6 +198,16 @@ async fn copy(
         counts.keys.extend(copier.user_keys.get().map(|keys| (planned.name.clone(), keys)));
     }
     Ok((keyspaces, counts))
+}
+
+/// Replaces the error about a value that cannot be decrypted with one that has its key.
+async fn name_undecryptable_key(keyspace: &Keyspace, error: BackupError) -> BackupError {
+    if matches!(&error, BackupError::Cluster { error, .. } if undecryptable::is_undecryptable(error))
+        && let Some(key) = undecryptable::first_key(keyspace).await
+    {
+        return BackupError::Undecryptable { keyspace: keyspace.name().to_owned(), key };
+    }
+    error
 }
 
 /// Returns the state of each planned standby keyspace at the backup's snapshot, by keyspace ID.

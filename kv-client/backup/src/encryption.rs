@@ -38,7 +38,7 @@ pub(crate) fn encrypting_tenant(keyspace: &Keyspace, tenants: &[Tenant]) -> Resu
     // Treating an unknown tenant as unencrypted could store its values in plaintext.
     let behind = || {
         let why = format!("the node that responded does not know the tenant of keyspace {} yet", keyspace.name);
-        BackupError::refused(why, "try again")
+        BackupError::refused(why, "try again; if the tenant was deleted, kvctl doctor shows the repair")
     };
     own.ok_or_else(behind).map(|tenant| tenant.is_sealed.then(|| tenant.name.clone()))
 }

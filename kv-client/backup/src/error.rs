@@ -2,6 +2,7 @@
 
 use std::io::{self, ErrorKind};
 
+use bytes::Bytes;
 use kv_client::{Outcome, ServiceError, Timestamp};
 
 /// Why a backup operation failed.
@@ -43,6 +44,14 @@ pub enum BackupError {
     /// The backup's snapshot expired before all keys were copied.
     #[error("the snapshot that was being backed up has expired ({0})")]
     TooSlow(Timestamp),
+    /// None of a tenant's keys decrypts a value. The message omits the key, because it reaches logs and alerts.
+    #[error("keyspace {keyspace} has a value that cannot be decrypted: `kvctl doctor --all-values` lists such keys")]
+    Undecryptable {
+        /// The keyspace's name.
+        keyspace: String,
+        /// The first such key.
+        key: Bytes,
+    },
 }
 
 /// The result of a backup operation.
@@ -60,6 +69,17 @@ impl BackupError {
         let Self::Store { error: object_store::Error::Generic { source, .. }, .. } = self else { return false };
         let kind = source.downcast_ref::<io::Error>().map(io::Error::kind);
         matches!(kind, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
+    }
+
+    /// Returns the message for a user who may see the names of keys.
+    #[must_use]
+    pub fn with_key_names(&self) -> String {
+        let Self::Undecryptable { keyspace, key } = self else { return self.to_string() };
+        format!(
+            "the value of key \"{}\" in keyspace {keyspace} cannot be decrypted: write the key again or delete it. \
+             `kvctl doctor --all-values` lists all such keys",
+            key.escape_ascii()
+        )
     }
 
     pub(crate) fn refused(why: impl Into<String>, advice: impl Into<String>) -> Self {

@@ -82,8 +82,13 @@ pub(crate) fn choose(keyspaces: &mut Vec<Keyspace>, tenants: &[Tenant], named: &
 
 /// Whether a keyspace is named or, if none are, whether it is still readable.
 pub(crate) fn is_chosen(keyspace: &Keyspace, tenants: &[Tenant], named: &[String]) -> bool {
-    let is_erased = tenants.iter().any(|tenant| tenant.tenant_id == keyspace.tenant_id && tenant.is_erased);
-    if named.is_empty() { !is_erased } else { named.contains(&keyspace.name) }
+    if named.is_empty() { !is_erased(keyspace, tenants) } else { named.contains(&keyspace.name) }
+}
+
+/// Whether the keyspace's tenant was erased, which made its values unreadable.
+#[must_use]
+pub fn is_erased(keyspace: &Keyspace, tenants: &[Tenant]) -> bool {
+    tenants.iter().any(|tenant| tenant.tenant_id == keyspace.tenant_id && tenant.is_erased)
 }
 
 #[cfg(test)]

@@ -72,6 +72,7 @@ mod s3_settings;
 pub mod part;
 mod cipher;
 mod key_names;
+pub mod undecryptable;
 mod digest;
 mod etcd;
 pub mod keyspaces;

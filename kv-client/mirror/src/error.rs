@@ -93,6 +93,7 @@ impl From<BackupError> for MirrorError {
             BackupError::Store { .. }
             | BackupError::Target(_)
             | BackupError::Damaged { .. }
+            | BackupError::Undecryptable { .. }
             | BackupError::TooSlow(_) => Self::refused(error.to_string(), ""),
         }
     }

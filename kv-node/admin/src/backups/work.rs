@@ -20,7 +20,7 @@ use kv_backup::baseline::Baselines;
 use kv_backup::coverage::{self, KeyspaceCoverage};
 use kv_backup::create::{Options, create};
 use kv_backup::error::{BackupError, Result};
-use kv_backup::keyspaces::serving;
+use kv_backup::keyspaces::{is_erased, serving, tenants_of};
 use kv_backup::listing::{self, BackupSelector, Listed};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
@@ -108,8 +108,8 @@ struct Completed {
     warning: String,
 }
 
-/// Returns the keyspaces that a schedule names, without deleted ones. If all are deleted it returns all, so that the
-/// backup fails.
+/// Returns the keyspaces that a schedule names, without deleted and erased ones. If none remains it returns all, so that
+/// the backup fails.
 fn remaining_keyspaces(schedule: &BackupSchedule, existing: &[String]) -> Vec<String> {
     let (remaining, deleted): (Vec<String>, Vec<String>) =
         schedule.keyspaces.iter().cloned().partition(|name| existing.contains(name));
@@ -289,7 +289,7 @@ impl Worker {
         self.note(&schedule, edit).await;
         match &made {
             Ok(Completed { manifest, warning }) => running.succeed(&manifest.id, manifest.base.as_deref(), warning),
-            Err(error) => running.fail(error.to_string()),
+            Err(error) => running.fail(error.with_key_names()),
         }
         let mut state = schedule.state.unwrap_or_default();
         edit(&mut state);
@@ -306,7 +306,10 @@ impl Worker {
                 log::warn!(schedule = schedule.name, %error, "cannot delete old backups");
             }
         }
-        let existing: Vec<String> = serving(&self.client).await?.into_iter().map(|one| one.name).collect();
+        let served = serving(&self.client).await?;
+        let tenants = tenants_of(&self.client, &served).await?;
+        let existing: Vec<String> =
+            served.into_iter().filter(|one| !is_erased(one, &tenants)).map(|one| one.name).collect();
         let keyspaces = remaining_keyspaces(schedule, &existing);
         // A restore may end or begin while the backup runs, so the markers are read before and after it.
         let copied = if keyspaces.is_empty() { existing } else { keyspaces.clone() };
@@ -379,7 +382,7 @@ impl Worker {
             }
             ArchiveEvent::Gone(keyspace) => {
                 baselines.cancel(keyspace);
-                log::info!(keyspace, "stopped archiving a deleted keyspace");
+                log::info!(keyspace, "stopped archiving a deleted or erased keyspace");
             }
             ArchiveEvent::Trouble(error) => {
                 log::warn!(schedule = schedule.name, %error, "some changes cannot be archived right now");

@@ -12,6 +12,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{Condition, KeyValue, WriteOperation};
+use kv_proto::phrases::UNDECRYPTABLE;
 
 /// Encrypts all values in a request.
 pub fn encrypt(request: &mut Request, cipher: &TenantCipher) -> Result<(), ServiceError> {
@@ -111,13 +112,15 @@ pub fn decrypt(response: &mut Response, cipher: &TenantCipher) -> Result<(), Ser
 }
 
 pub(super) fn decrypt_value(cipher: &TenantCipher, key: &[u8], value: &[u8]) -> Result<Bytes, ServiceError> {
-    const FAILURE: &str = "cannot decrypt a value with its tenant's keys";
     cipher.decrypt(key, value).ok_or_else(|| {
+        let failure = format!("{UNDECRYPTABLE} with its tenant's keys");
+        let remedy = "`kvctl doctor --all-values` lists such keys";
         if !cipher.lacks_key_of(value) {
-            return internal(FAILURE, Outcome::Unknown);
+            return internal(&format!("{failure}: {remedy}"), Outcome::Unknown);
         }
         // Not logged as a bug: this happens to requests that overlap a rotation, and their retries succeed.
-        let why = format!("{FAILURE}: the node lacks the value's key; retry if the keys were just rotated");
+        let why =
+            format!("{failure}: the node lacks the value's key; retry if the keys were just rotated. If not, {remedy}");
         ServiceError::Internal { why, outcome: Outcome::Unknown }
     })
 }

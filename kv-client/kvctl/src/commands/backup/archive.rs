@@ -67,7 +67,9 @@ impl Context {
             ArchiveEvent::Gone(name) => {
                 baselines.cancel(name);
                 let name = values::show(name.as_bytes());
-                self.output.note(&format!("keyspace {name} was deleted or replaced, so its archive ends"));
+                self.output.note(&format!(
+                    "keyspace {name} was deleted or replaced, or its tenant erased, so its archive ends"
+                ));
             }
             ArchiveEvent::Trouble(error) => self.output.warn(&format!("archiving is incomplete: {error}")),
         };

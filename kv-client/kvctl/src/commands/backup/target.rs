@@ -73,6 +73,7 @@ pub(crate) fn failed(error: BackupError) -> Failure {
         BackupError::Store { .. } => Failure::local("use", Path::new("the target"), &std::io::Error::other(text)),
         BackupError::Target(why) => Failure::usage(why),
         BackupError::Damaged { .. } => Failure::no("DAMAGED", text).ending(Exit::Problems),
+        BackupError::Undecryptable { .. } => Failure::no("INTERNAL", error.with_key_names()),
         BackupError::Refused { why, advice } => Failure::no("REFUSED", why).advise(advice),
         BackupError::TooSlow(_) => Failure::no("SNAPSHOT_UNAVAILABLE", text).advise(
             "create a new backup, without --resume; --pin 10m keeps its snapshot longer. If that expires too, increase \
