@@ -34,6 +34,7 @@ mod backups;
 mod consumers;
 mod disks;
 mod distance;
+pub mod encrypted_values;
 mod few_replicas;
 mod jobs;
 mod leaders;
@@ -42,6 +43,7 @@ mod nodes;
 mod old_versions;
 pub mod redis_keyspaces;
 pub mod redis_values;
+pub mod references;
 mod restarts;
 pub mod restores;
 mod security;
@@ -89,6 +91,8 @@ pub struct Facts {
     pub schedules: Vec<BackupSchedule>,
     /// The tenants in the catalog, including deleted ones that remain for their keys.
     pub tenants: Vec<Tenant>,
+    /// The names of the keyspaces whose tenant was deleted, from [`references::orphaned_keyspaces`].
+    pub orphaned_keyspaces: Vec<String>,
     /// Tenants that have used up their space quota. Nodes of earlier builds report none.
     pub full_tenants: Vec<FullTenant>,
     /// The standby keyspaces if there are any, or the error from reading their state.
@@ -286,6 +290,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(facts.full_tenants.iter().map(tenants::finding_of));
         findings.extend(facts.shards.iter().filter_map(|shard| tenants::shortened_retention(facts, shard)));
         findings.extend(tenants::unexported_keys(&facts.tenants));
+        findings.extend(facts.orphaned_keyspaces.iter().map(String::as_str).map(references::orphaned_keyspace));
         findings.extend(redis_keyspaces::findings(facts));
         findings.extend(backups::findings(&cluster));
         findings.extend(consumers::findings(&cluster));

@@ -60,6 +60,7 @@ impl Summary {
             nodes: nodes?.nodes,
             shards: shards?.shards,
             earlier: earlier.map(|before| before.facts.shards.clone()).unwrap_or_default(),
+            orphaned_keyspaces: kv_view::doctor::references::orphaned_keyspaces(&catalog),
             keyspaces: catalog.keyspaces,
             actions: catalog.actions,
             schedules: catalog.backup_schedules,

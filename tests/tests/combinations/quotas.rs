@@ -107,9 +107,10 @@ async fn redis_values_can_shrink(site: &Site, database: &Keyspace, elements: &[R
 
     let refused = refusal(execute(&redis, "EVAL redis.call('LPOP','list');redis.call('SET','a','1') 0").await)?;
     ensure!(refused.contains("OOM") && refused.contains("quota"), "{refused}");
-    ensure!(execute(&redis, "EVAL_RO return(redis.call('LINDEX','list',0)) 0").await? == rest[0]);
-    ensure!(execute(&redis, "EVAL return(redis.call('LPOP','list')) 0").await? == rest[0]);
-    expect_list(&redis, "list", &rest[1..]).await?;
+    let (second, rest) = rest.split_first().context("an element")?;
+    ensure!(execute(&redis, "EVAL_RO return(redis.call('LINDEX','list',0)) 0").await? == *second);
+    ensure!(execute(&redis, "EVAL return(redis.call('LPOP','list')) 0").await? == *second);
+    expect_list(&redis, "list", rest).await?;
 
     // The sweep deletes the garbage row together with the owner row.
     site.run(&format!("--timeout {}s -k redis3 del list", NO_RETRY.as_secs())).await?;

@@ -2,7 +2,10 @@
 //! tenant's rate limit applies across all nodes, and the audit level of a keyspace controls which requests are
 //! recorded.
 
+mod erasure;
 mod rate_limits;
+mod references;
+mod undecryptable_values;
 
 use std::fs;
 use std::time::{Duration, Instant};

@@ -17,6 +17,7 @@ use kv_proto::pb::admin::v1::{
 use kv_proto::timestamp;
 use kv_view::access::may_read_all;
 use kv_view::doctor::redis_keyspaces::blocks_redis;
+use kv_view::doctor::references::orphaned_keyspaces;
 use kv_view::doctor::{DiagnosisView, Endpoint, Facts, Finding, Severity, Standby, diagnose, has_problems};
 use kv_view::human;
 use kv_view::shards::leader_of;
@@ -30,10 +31,12 @@ use crate::io::local;
 use crate::io::progress::Progress;
 use crate::io::style::{Style, Tone};
 
+mod encrypted_values;
 mod redis_values;
+mod references;
 pub(crate) mod restores;
 
-/// Time limit for checking Redis values without `--all-values`.
+/// Time limit for checking values without `--all-values`.
 const VALUE_CHECK_LIMIT: Duration = Duration::from_secs(5);
 
 /// Interval between the two samples of shard state. A replica that is catching up advances within it.
@@ -46,7 +49,7 @@ pub(crate) struct DoctorArgs {
     /// unfinished restore
     #[arg(long)]
     quick: bool,
-    /// Check all values of the Redis databases for missing pages, instead of stopping after 5 s
+    /// Check all values of Redis databases and encrypted tenants for damage, instead of stopping after 5 s
     #[arg(long)]
     all_values: bool,
 }
@@ -58,7 +61,12 @@ impl Context {
         let mut findings = diagnose(&facts);
         let limit = if args.all_values { Duration::MAX } else { VALUE_CHECK_LIMIT };
         let readable = self.readable_keyspaces(&facts).await;
-        findings.extend(redis_values::findings(&self.client, &facts, &readable, limit).await);
+        let (redis, encrypted, dangling) = tokio::join!(
+            redis_values::findings(&self.client, &facts, &readable, limit),
+            encrypted_values::findings(&self.client, &facts, &readable, limit),
+            self.dangling_references(&facts)
+        );
+        findings.extend([redis, encrypted, dangling].concat());
         if !args.quick {
             findings.extend(restores::of_cluster(&self.client, &readable, &facts).await);
         }
@@ -139,6 +147,7 @@ impl Context {
             Some(listed) => listed.schedules,
             None => catalog.catalog.iter().flat_map(|catalog| catalog.backup_schedules.clone()).collect(),
         };
+        facts.orphaned_keyspaces = catalog.catalog.as_ref().map(orphaned_keyspaces).unwrap_or_default();
         facts.full_tenants = catalog.full_tenants;
         facts.tenants = [catalog.catalog.unwrap_or_default().tenants, catalog.deleted_tenants].concat();
         if facts.keyspaces.iter().any(blocks_redis) {
