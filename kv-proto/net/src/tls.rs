@@ -12,11 +12,14 @@ pub mod acceptor;
 pub mod connector;
 pub mod roots;
 mod trust;
+mod issuers;
+mod sessions;
 mod pacing;
 mod ahead;
 pub mod authority;
 pub mod fingerprint;
 pub mod secret;
+pub mod validity;
 pub mod pem;
 
 use std::sync::Arc;

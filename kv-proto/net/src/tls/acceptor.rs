@@ -18,8 +18,11 @@ use super::ahead::ReadAhead;
 use super::authority::PeerIdentity;
 use super::connector::{SetupError, Trust, VERSION_1, is_version_1};
 use super::fingerprint::Fingerprint;
+use super::issuers::{Issuers, not_after_ms};
 use super::pacing::HandshakePacing;
+use super::sessions::SessionCache;
 use super::trust::ClusterTrust;
+use super::validity::Validity;
 use super::{Certified, HTTP1, HTTP2, NODE, PEER_HINT, SEND_BUFFER, TlsStream, pem, provider};
 
 /// The first byte of a TLS handshake record.
@@ -52,8 +55,7 @@ impl Certified {
     /// Returns the certificate's expiry time in Unix milliseconds, or `None` if it cannot be parsed.
     #[must_use]
     pub fn expires_ms(&self) -> Option<u64> {
-        let (_, certificate) = x509_parser::parse_x509_certificate(self.chain.first()?).ok()?;
-        u64::try_from(certificate.validity().not_after.timestamp()).ok()?.checked_mul(1000)
+        not_after_ms(self.chain.first()?)
     }
 
     fn loaded(self) -> Result<Arc<CertifiedKey>, SetupError> {
@@ -85,6 +87,17 @@ pub struct Acceptor {
 struct AcceptorConfig {
     config: Arc<ServerConfig>,
     trust: Arc<ClusterTrust>,
+    issuers: Issuers,
+    sessions: Arc<SessionCache>,
+}
+
+/// The certificate with which a peer has identified itself.
+#[derive(Clone, Debug)]
+pub struct PeerCertificate {
+    /// The identity in the certificate.
+    pub identity: PeerIdentity,
+    /// When the certificate ends. The server must then close the connection.
+    pub validity: Validity,
 }
 
 /// The fingerprints of the cluster's CAs, and optional external CAs for client certificates.
@@ -127,12 +140,16 @@ impl Acceptor {
         Ok(acceptor)
     }
 
-    /// Replaces the certificates and the trusted CAs.
+    /// Replaces the certificates and the trusted CAs. The [`Validity`] of a removed CA's certificates ends.
     ///
     /// # Errors
     /// Fails like [`Acceptor::new`], and then keeps the previous configuration.
     pub fn renew(&self, own: Certified, for_clients: Option<Certified>, trusted: TrustedCas) -> Result<(), SetupError> {
-        let new = Arc::new(parts(own, for_clients, trusted)?);
+        let mut new = parts(own, for_clients, trusted)?;
+        if let Some(previous) = self.parts.load_full() {
+            new.issuers.take_over(&previous.issuers);
+        }
+        let new = Arc::new(new);
         let before = self.parts.swap(Some(Arc::clone(&new)));
         if before.is_some_and(|before| !new.trust.trusts_all_of(&before.trust)) {
             self.version.fetch_add(1, Ordering::Relaxed);
@@ -160,6 +177,7 @@ impl Acceptor {
     }
 
     /// Returns whether an established connection is still allowed, given whether it uses TLS and the peer's identity.
+    /// Only [`PeerCertificate::validity`] covers the certificates of external CAs.
     #[must_use]
     pub fn still_allows(&self, is_secured: bool, proven: Option<&PeerIdentity>) -> bool {
         let authority = proven.and_then(|proven| proven.authority);
@@ -167,12 +185,24 @@ impl Acceptor {
         (is_secured || !self.is_tls_required()) && authority.is_none_or(is_trusted)
     }
 
-    /// Performs the handshake. Returns the stream, and the peer's identity if it presented a certificate. The handshakes
-    /// of clients are paced, and those of nodes are not.
+    /// Like [`Acceptor::handshake`], for a server that needs only the peer's identity.
     ///
     /// # Errors
-    /// Fails if the peer does not use TLS or presents an untrusted certificate.
+    /// Fails like [`Acceptor::handshake`].
     pub async fn accept<S>(&self, stream: S) -> io::Result<(TlsStream<S>, Option<PeerIdentity>)>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let (secured, certificate) = self.handshake(stream).await?;
+        Ok((secured, certificate.map(|certificate| certificate.identity)))
+    }
+
+    /// Performs the handshake. Returns the stream, and the peer's certificate if it presented one. The handshakes of
+    /// clients are paced, and those of nodes are not.
+    ///
+    /// # Errors
+    /// Fails if the peer does not use TLS, or if its certificate is untrusted or has expired.
+    pub async fn handshake<S>(&self, stream: S) -> io::Result<(TlsStream<S>, Option<PeerCertificate>)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -185,8 +215,13 @@ impl Acceptor {
             })
         };
         let secured = if is_peer { start().await } else { self.pacing.run(start).await }?;
-        let proven = secured.get_ref().1.peer_certificates().and_then(|chain| parts.trust.proven(chain));
-        Ok((TlsStream::Server(secured), proven))
+        let chain = secured.get_ref().1.peer_certificates().unwrap_or_default();
+        let Some(identity) = parts.trust.proven(chain) else { return Ok((TlsStream::Server(secured), None)) };
+        let validity = parts.issuers.validity(&identity, chain);
+        // If the certificate has ended during the handshake, the new session ends at once.
+        parts.sessions.expire_at(validity.as_ref().map_or(0, |validity| validity.expires_ms));
+        let validity = validity.ok_or_else(|| io::Error::other("the peer's certificate is no longer valid"))?;
+        Ok((TlsStream::Server(secured), Some(PeerCertificate { identity, validity })))
     }
 }
 
@@ -205,6 +240,7 @@ fn parts(
     let clients = for_clients.map_or_else(|| Ok(Arc::clone(&nodes)), Certified::loaded)?;
     let config = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let config = config.map_err(|error| SetupError(error.to_string()))?;
+    let issuers = Issuers::new(&authorities, others.as_deref());
     let mut trust = ClusterTrust::new(authorities, false);
     if let Some(others) = others {
         let verifier = WebPkiClientVerifier::builder_with_provider(others, provider()).build();
@@ -215,7 +251,9 @@ fn parts(
         .with_client_cert_verifier(Arc::<ClusterTrust>::clone(&trust))
         .with_cert_resolver(Arc::new(CertificateResolver { nodes, clients }));
     config.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec()];
-    Ok(AcceptorConfig { config: Arc::new(config), trust })
+    let sessions = Arc::new(SessionCache::default());
+    config.session_storage = Arc::<SessionCache>::clone(&sessions);
+    Ok(AcceptorConfig { config: Arc::new(config), trust, issuers, sessions })
 }
 
 #[cfg(test)]
@@ -381,6 +419,30 @@ mod tests {
         assert!(meet(&acceptor, &shows(mixed), "a").await.is_err());
         let bob = other.issue(Holder::Named("bob".into()), &[], DAY).unwrap();
         assert!(meet(&acceptor, &shows(bob), "a").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_session_is_resumed_with_its_certificate_until_a_certificate_expires() {
+        let (ours, company) = (authority(), authority());
+        let clients = authorities_of(company.pem().as_bytes()).unwrap();
+        let acceptor = Acceptor::new(node(&ours, &[]), None, (vec![ours.fingerprint()], Some(clients))).unwrap();
+        let ann = company.issue(Holder::Named("ann".into()), &[], DAY).unwrap();
+        let expires_ms = ann.expires_ms().unwrap() + 1000;
+        let connector = Connector::new(Trust::Cluster(vec![ours.fingerprint()]), Some(ann)).unwrap();
+        let is_resumed = async || {
+            let (near, far) = duplex(1 << 16);
+            let (connected, accepted) = tokio::join!(connector.connect("a", near), acceptor.handshake(far));
+            let (mut server, certificate) = accepted.unwrap();
+            assert_eq!(certificate.unwrap().validity.expires_ms, expires_ms);
+            // The client receives its session tickets with the first data.
+            server.write_all(b"?").await.unwrap();
+            server.flush().await.unwrap();
+            connected.unwrap().read_u8().await.unwrap();
+            server.get_ref().1.handshake_kind() == Some(rustls::HandshakeKind::Resumed)
+        };
+        assert_eq!([is_resumed().await, is_resumed().await], [false, true]);
+        acceptor.parts.load_full().unwrap().sessions.expire_at(1000);
+        assert_eq!([is_resumed().await, is_resumed().await], [false, true]);
     }
 
     #[test]
