@@ -75,6 +75,17 @@ pub fn admin_role() -> Role {
     Role { name: ADMIN.to_owned(), grants: vec![all], role_id: 0 }
 }
 
+/// Returns the version for the password that `user` has just been given.
+///
+/// A login token of 0.1.1 names only a user id and a password version. Ids recur in a restored cluster, so versions must
+/// not: each step is a digest of the cluster and the salted hash, and exceeds any version that counts up from 1.
+#[must_use]
+pub fn next_password_version(user: &User, cluster_id: &str) -> u64 {
+    let digest = digest::digest(&digest::SHA256, format!("{cluster_id} {}", user.password_hash).as_bytes());
+    let step = digest.as_ref().first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes));
+    user.password_version + (1 << u32::BITS) + u64::from(step)
+}
+
 impl Access {
     /// Builds the index from catalog records.
     #[must_use]

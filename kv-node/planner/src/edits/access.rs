@@ -3,7 +3,7 @@
 //! Not here: hashing passwords and generating API keys. Requests arrive with the hashes.
 
 use kv_node_base::refusals::refused;
-use kv_node_catalog::access::ADMIN;
+use kv_node_catalog::access::{ADMIN, next_password_version};
 use kv_node_catalog::change::Change;
 use kv_node_catalog::records::{Record, RecordKey, Records};
 use kv_proto::errors::{ServiceError, Violation};
@@ -48,7 +48,7 @@ pub fn save_user(records: &Records, request: &SaveUserRequest) -> Result<(Change
     };
     if !request.password_hash.is_empty() {
         user.password_hash.clone_from(&request.password_hash);
-        user.password_version += 1;
+        user.password_version = next_password_version(&user, &ready(records)?.cluster_id);
     } else if request.clear_password && !user.password_hash.is_empty() {
         user.password_hash.clear();
         user.password_version += 1;
