@@ -10,6 +10,7 @@ mod privacy;
 mod reload;
 mod secret_files;
 mod secret_rotation;
+mod slow_log;
 mod space_quota;
 mod tenant_keys;
 mod tenants;

@@ -242,6 +242,12 @@ pub trait Caller: Send + Sync {
         Owner::default()
     }
 
+    /// Identifies the data of a database: the ID changes when the database is recreated. `None` if the database does not
+    /// exist, or its tenant was erased.
+    fn keyspace_id(&self, _database: u32) -> Option<u32> {
+        None
+    }
+
     /// Records in the audit log, if the node has one, that a command was denied with this error.
     fn audit_denial(&self, _database: u32, _command: &str, _error: &str) {}
 

@@ -115,6 +115,11 @@ pub(crate) struct SlowLogEntry {
     pub(crate) at: u64,
     pub(crate) took: Duration,
     pub(crate) words: Vec<Bytes>,
+    /// The number of arguments, which `words` may not all have.
+    pub(crate) arguments: usize,
+    pub(crate) database: u32,
+    /// The keyspace that the database was at the time.
+    pub(crate) keyspace_id: Option<u32>,
     pub(crate) address: String,
     pub(crate) name: String,
 }
@@ -227,14 +232,28 @@ impl Statistics {
         took >= Duration::from_micros(micros.load(Relaxed))
     }
 
-    pub(crate) fn note_slow(&self, client: &Client, words: &[Bytes], took: Duration) {
+    pub(crate) fn note_slow(&self, client: &Client, database: u32, words: &[Bytes], took: Duration) {
         let at = unix_time().as_secs();
         let ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+        let caller = client.caller();
+        // If the client has lost its access, the database may have become another tenant's while the command ran.
+        let keyspace_id = caller.keyspace_id(database).filter(|_| caller.permissions(database).is_ok());
+        let arguments = words.len().saturating_sub(1);
         let words = shortened(words);
         let address = client.address.to_string();
         let name = client.state.lock().name.clone();
         let delays = &mut *self.delays.lock();
-        delays.slow.push_front(SlowLogEntry { id: delays.next_id, at, took, words, address, name });
+        delays.slow.push_front(SlowLogEntry {
+            id: delays.next_id,
+            at,
+            took,
+            words,
+            arguments,
+            database,
+            keyspace_id,
+            address,
+            name,
+        });
         delays.slow.truncate(SLOW_MAX);
         (delays.next_id, delays.worst_ms) = (delays.next_id + 1, delays.worst_ms.max(ms));
         match delays.seconds.back_mut() {
@@ -263,6 +282,11 @@ fn shortened(words: &[Bytes]) -> Vec<Bytes> {
         Some((head, rest @ [_, ..])) => [head, format!("... ({} more bytes)", rest.len()).as_bytes()].concat().into(),
         Some(_) | None => Bytes::copy_from_slice(word),
     };
-    let more = (kept < words.len()).then(|| format!("... ({} more arguments)", words.len() - kept).into());
+    let more = (kept < words.len()).then(|| omitted_arguments(words.len() - kept));
     words.iter().take(kept).map(short).chain(more).collect()
+}
+
+/// Returns the word with which Redis ends a shortened entry of its slow log.
+pub(crate) fn omitted_arguments(count: usize) -> Bytes {
+    format!("... ({count} more arguments)").into()
 }

@@ -1,16 +1,19 @@
 //! The SLOWLOG, LATENCY and MONITOR commands. A command is timed from its start in this frontend until its reply, so
 //! the time includes Raft replication.
 
+use bytes::Bytes;
 use kv_resp::Reply;
 use kv_values::args::{Args, integer};
 
 use super::Handler::Now;
 use super::describe::named;
 use super::{all, commands, help};
+use crate::client::reads_all;
 use crate::failure::{Failure, Result, error};
 use crate::monitors::may_monitor;
+use crate::node::Caller;
 use crate::session::Session;
-use crate::stats::SlowLogEntry;
+use crate::stats::{SlowLogEntry, omitted_arguments};
 
 commands! { "server":
     "monitor" 1 Observer => Now(monitor),
@@ -44,12 +47,24 @@ fn slow(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     let count = args.take().map_or(Some(10), |count| integer(count)).filter(|count| *count >= -1);
     let count = count.ok_or(error("ERR count should be greater than or equal to -1"))?;
     args.end()?;
-    let delays = session.shared.stats.delays.lock();
-    let latest = delays.slow.iter().take(usize::try_from(count).unwrap_or(usize::MAX)).cloned();
-    Ok(Reply::array(latest.map(|SlowLogEntry { id, at, took, words, address, name }| {
+    let count = usize::try_from(count).unwrap_or(usize::MAX);
+    let latest: Vec<_> = session.shared.stats.delays.lock().slow.iter().take(count).cloned().collect();
+    let caller = session.client.caller();
+    Ok(Reply::array(latest.into_iter().map(|entry| {
+        let words = Reply::array(visible_words(&entry, &*caller));
+        let SlowLogEntry { id, at, took, address, name, .. } = entry;
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        Reply::Array(vec![id.into(), at.into(), micros.into(), Reply::array(words), address.into(), name.into()])
+        Reply::Array(vec![id.into(), at.into(), micros.into(), words, address.into(), name.into()])
     })))
+}
+
+/// Arguments are keys and values, so only a reader of the whole keyspace sees them. Exporters need just the rest.
+fn visible_words(entry: &SlowLogEntry, caller: &dyn Caller) -> Vec<Bytes> {
+    if reads_all(caller, entry.database) && caller.keyspace_id(entry.database) == entry.keyspace_id {
+        return entry.words.clone();
+    }
+    let omitted = (entry.arguments > 0).then(|| omitted_arguments(entry.arguments));
+    entry.words.first().cloned().into_iter().chain(omitted).collect()
 }
 
 fn forget_slow(session: &Session, _: Args<'_>) -> Result<Reply> {

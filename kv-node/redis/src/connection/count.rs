@@ -51,7 +51,7 @@ impl Connection {
         // Commands that the frontend handles are not logged, because some carry passwords.
         let is_logged = command.spec.effect != Effect::None || matches!(command.run, Handler::Exec | Handler::Publish);
         if is_logged && is_slow {
-            stats.note_slow(client, &words_of(&in_flight.frame), took);
+            stats.note_slow(client, self.settings.database, &words_of(&in_flight.frame), took);
         }
     }
 

@@ -134,6 +134,13 @@ impl node::Caller for ConnectionCaller {
         self.redis.permissions(self.admitted()?, database)
     }
 
+    fn keyspace_id(&self, database: u32) -> Option<u32> {
+        let view = self.redis.shared().view.load();
+        let found = view.keyspace(&keyspace(database))?;
+        let is_erased = view.policies().tenant(found.tenant_id).is_some_and(|tenant| tenant.is_erased);
+        (!is_erased).then_some(found.keyspace_id)
+    }
+
     fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError> {
         self.redis.admit(self.admitted()?, Some(self.peer.address.ip()), database, job)
     }
