@@ -2,6 +2,7 @@
 
 mod access_control;
 mod audit_log;
+mod credential_ends;
 mod enable_security;
 mod encryption_at_rest;
 mod logins;

@@ -14,7 +14,7 @@ use kv_node_base::time::now_ms;
 use kv_node_state::connections::limits::Peer;
 use kv_node_state::node::NodeShared;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions, unknown};
-use kv_node_state::security::access::credentials::{self, UserCredential};
+use kv_node_state::security::access::credentials::{self, ExternalProof, UserCredential};
 use kv_node_state::security::access::jwt::is_jwt;
 use kv_node_state::security::access::methods::{AccessRule, access_rule, word};
 use kv_node_state::security::access::permission_guard::PermissionGuard;
@@ -139,7 +139,12 @@ pub fn proven(peer: &Peer) -> Option<Caller> {
     Some(match peer.proven.clone()? {
         Holder::Node => Caller::Node,
         Holder::Operator => Caller::Operator,
-        Holder::Named(name) => Caller::User(UserCredential::Named { name, roles: Vec::new(), expires_ms: 0 }),
+        Holder::Named(name) => Caller::User(UserCredential::Named {
+            name,
+            roles: Vec::new(),
+            proof: ExternalProof::Certificate,
+            validity: peer.validity.clone(),
+        }),
     })
 }
 
@@ -166,7 +171,7 @@ fn of_token(shared: &NodeShared, text: &str, is_plaintext: bool) -> Result<Calle
     if let Some(provider) = provider {
         return provider.read(text).map(Caller::User).map_err(|why| unknown(&why));
     }
-    let shown = credentials::read(&shared.keyring.secrets(), text);
+    let shown = credentials::read(&shared.keyring.login_keys(), shared.cluster_id(), text);
     shown.map(Caller::User).ok_or_else(|| unknown("the credentials are not a token or API key of this cluster"))
 }
 

@@ -47,9 +47,6 @@ use crate::requests::etcd::scope;
 use crate::requests::local::check_level;
 use crate::serve::Server;
 
-/// How often an idle stream checks whether its API key or external token has expired.
-const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(5);
-
 /// The least time between two checks of a stream's access, however often the catalog changes.
 const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -301,14 +298,19 @@ impl kv_etcd::node::Caller for EtcdCaller {
     }
 
     fn access_changes(&self) -> BoxStream<'static, ()> {
-        let catalog = self.keyspace.server.shared().current.watch();
-        let expiry = if matches!(self.caller, Caller::User(_)) { EXPIRY_POLL_INTERVAL } else { Duration::MAX };
-        let changes = stream::unfold((catalog, false), move |(mut catalog, has_checked)| async move {
+        let shared = Arc::clone(self.keyspace.server.shared());
+        let start = (shared.current.watch(), self.caller.clone(), shared, false);
+        let changes = stream::unfold(start, |(mut catalog, caller, shared, has_checked)| async move {
             if has_checked {
                 tokio::time::sleep(ACCESS_CHECK_INTERVAL).await;
             }
-            tokio::time::timeout(expiry, catalog.changed()).await.unwrap_or(Ok(())).ok()?;
-            Some(((), (catalog, true)))
+            let lapsed = caller.lapsed(shared.view.load().access(), now_ms);
+            tokio::select! {
+                biased;
+                changed = catalog.changed() => changed.ok()?,
+                () = lapsed => {}
+            }
+            Some(((), (catalog, caller, shared, true)))
         });
         changes.boxed()
     }

@@ -1,10 +1,11 @@
 //! Accepts TCP connections, performs the TLS handshake if the client starts one, and passes them to a protocol server.
 //!
 //! Invariants: a connection keeps its permit until it is dropped; a connection reaches the server only after it has
-//! sent data.
+//! sent data; a connection closes when its peer's certificate ends, and carries no data in either direction afterwards.
 //!
 //! Not here: HTTP/2, its pings and its limits (kv-node-listeners); connection limits (`limits`).
 
+mod certificate_check;
 pub mod keepalive;
 pub mod limits;
 pub mod port;
@@ -20,8 +21,8 @@ use futures::future::OptionFuture;
 use kv_net::listen::{TcpStream, canonical};
 use kv_net::pacer::Pacer;
 use kv_net::tls::TlsStream;
-use kv_net::tls::acceptor::{Acceptor, is_tls};
-use kv_net::tls::authority::PeerIdentity;
+use kv_net::tls::acceptor::{Acceptor, PeerCertificate, is_tls};
+use kv_net::tls::validity::Validity;
 use kv_node_base::config::Config;
 use kv_node_base::log;
 use kv_node_base::open_files::OpenFiles;
@@ -34,6 +35,7 @@ use tokio_util::either::Either;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
 
+use crate::connections::certificate_check::CertificateCheck;
 use crate::connections::limits::{ConnectionLimiter, ConnectionPermit, Peer};
 use crate::connections::port::{Port, Serving};
 use crate::observe::metrics::EdgeMetrics;
@@ -55,26 +57,25 @@ pub struct Connection {
     stream: Stream,
     peer: Peer,
     opened: ConnectionGuard,
-    admitted: TrustCheck,
+    admitted: TlsCheck,
+    certificate: Option<Box<CertificateCheck>>,
 }
 
-/// The trust under which a connection was accepted. The connection closes when the TLS configuration no longer allows
-/// it.
-struct TrustCheck {
+/// Closes a plaintext connection when the cluster begins to require TLS.
+struct TlsCheck {
     tls: Arc<Acceptor>,
-    proven: Option<Box<PeerIdentity>>,
     is_secured: bool,
     /// The acceptor's version at the last check.
     version: u64,
     goes_on: bool,
 }
 
-impl TrustCheck {
+impl TlsCheck {
     fn goes_on(&mut self) -> bool {
         let version = self.tls.version();
         if version != self.version {
             self.version = version;
-            self.goes_on &= self.tls.still_allows(self.is_secured, self.proven.as_deref());
+            self.goes_on &= self.tls.still_allows(self.is_secured, None);
         }
         self.goes_on
     }
@@ -190,30 +191,32 @@ impl ConnectionGuard {
         within: Duration,
     ) -> Option<Connection> {
         let version = tls.version();
-        let (stream, proven) = tokio::select! {
+        let (stream, certificate) = tokio::select! {
             biased;
             Some(()) = OptionFuture::from(self.evicted.as_mut()) => return None,
             begun = tokio::time::timeout(within, begins(stream, &tls)) => begun.ok()??,
         };
         self.began = true;
         let is_secured = matches!(stream, Either::Right(_));
-        let holder = proven.as_ref().map(|proven| proven.holder.clone());
+        let (proven, validity) = certificate.map(|shown| (shown.identity.holder, shown.validity)).unzip();
+        let certificate = validity.clone().map(|validity| Box::new(CertificateCheck::new(validity)));
         let peer = Peer {
             permit: Arc::clone(&self.permit),
             address,
             is_secured,
-            proven: holder,
+            proven,
+            validity: validity.unwrap_or(Validity::UNLIMITED),
             is_asked: tls.is_tls_required(),
         };
-        let admitted = TrustCheck { tls, proven: proven.map(Box::new), is_secured, version, goes_on: true };
-        Some(Connection { stream, peer, opened: self, admitted })
+        let admitted = TlsCheck { tls, is_secured, version, goes_on: true };
+        Some(Connection { stream, peer, opened: self, admitted, certificate })
     }
 }
 
-/// Waits for the first byte and performs the TLS handshake if it starts one. Returns the stream and the identity in the
-/// peer's certificate.
+/// Waits for the first byte and performs the TLS handshake if it starts one. Returns the stream and the peer's
+/// certificate.
 #[cfg_attr(not(feature = "sim"), expect(unused_mut, reason = "the simulated stream is borrowed mutably to peek"))]
-pub async fn begins(mut stream: TcpStream, tls: &Acceptor) -> Option<(Stream, Option<PeerIdentity>)> {
+pub async fn begins(mut stream: TcpStream, tls: &Acceptor) -> Option<(Stream, Option<PeerCertificate>)> {
     // Disable Nagle's algorithm, which delays small responses. A failure only costs latency.
     let _ = stream.set_nodelay(true);
     let mut first = [0];
@@ -222,8 +225,8 @@ pub async fn begins(mut stream: TcpStream, tls: &Acceptor) -> Option<(Stream, Op
         return Some((Either::Left(stream), None));
     }
     // Boxed, so that a connection that waits for its first byte does not hold kilobytes of TLS state.
-    match Box::pin(tls.accept(stream)).await {
-        Ok((secured, proven)) => Some((Either::Right(Box::new(secured)), proven)),
+    match Box::pin(tls.handshake(stream)).await {
+        Ok((secured, certificate)) => Some((Either::Right(Box::new(secured)), certificate)),
         Err(error) => {
             log::debug!(%error, "TLS handshake failed");
             None
@@ -276,7 +279,7 @@ impl Connection {
 
     /// A connection that must end does not wait for a peer that has stopped reading.
     fn abort_if_over<T>(&mut self, poll: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
-        if poll.is_pending() && self.is_over(cx) {
+        if poll.is_pending() && (self.is_over(cx) || self.poll_certificate_ended(cx)) {
             Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()))
         } else {
             poll
@@ -286,7 +289,17 @@ impl Connection {
     /// Returns whether the connection was evicted or is no longer trusted.
     fn is_over(&mut self, cx: &mut Context<'_>) -> bool {
         !self.admitted.goes_on()
+            || self.has_certificate_ended()
             || self.opened.evicted.as_mut().is_some_and(|evicted| evicted.as_mut().poll(cx).is_ready())
+    }
+
+    fn has_certificate_ended(&mut self) -> bool {
+        self.certificate.as_mut().is_some_and(|certificate| certificate.has_ended())
+    }
+
+    /// Like [`Self::has_certificate_ended`], for a connection that waits and must be woken.
+    fn poll_certificate_ended(&mut self, cx: &mut Context<'_>) -> bool {
+        self.certificate.as_mut().is_some_and(|certificate| certificate.poll_ended(cx))
     }
 }
 
@@ -295,12 +308,16 @@ impl AsyncRead for Connection {
         if self.is_over(cx) {
             return Poll::Ready(Ok(()));
         }
-        Pin::new(&mut self.stream).poll_read(cx, buf)
+        let poll = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if poll.is_pending() && self.poll_certificate_ended(cx) { Poll::Ready(Ok(())) } else { poll }
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        if self.has_certificate_ended() {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
         let poll = Pin::new(&mut self.stream).poll_write(cx, buf);
         self.abort_if_over(poll, cx)
     }
@@ -320,6 +337,9 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if self.has_certificate_ended() {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
         let poll = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         self.abort_if_over(poll, cx)
     }

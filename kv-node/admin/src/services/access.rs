@@ -130,9 +130,10 @@ impl AccessApi {
         };
         let User { user_id, password_version, .. } = &principal.user;
         let expires_ms = now_ms().saturating_add(u64::try_from(LOGIN_TOKEN_TTL.as_millis()).unwrap_or(u64::MAX));
-        let claims = Claims { user_id: *user_id, password_version: *password_version, expires_ms };
+        let cluster_id = shared.cluster_id().to_owned();
+        let claims = Claims { user_id: *user_id, password_version: *password_version, expires_ms, cluster_id };
         shared.audit_login(&principal, Peer::ip(peer));
-        Ok(LoginResponse { token: credentials::token(secret, claims), expires_ms })
+        Ok(LoginResponse { token: credentials::token(secret, &claims), expires_ms })
     }
 
     /// Replaces the request's password with its hash.
@@ -228,8 +229,8 @@ impl AccessService for AccessApi {
             Caller::User(_) => "user",
         };
         let mut response = GetCallerResponse { kind: kind.to_owned(), mode: mode.into(), ..Default::default() };
-        if let Caller::User(UserCredential::Token(claims)) = &caller {
-            response.expires_ms = claims.expires_ms;
+        if let Caller::User(UserCredential::Token(login)) = &caller {
+            response.expires_ms = login.validity.expires_ms;
         }
         match caller.permissions(view.access(), now_ms)? {
             CallerPermissions::Free => response.grants = admin_role().grants,
@@ -415,7 +416,8 @@ impl AccessService for AccessApi {
         };
         let authority = Authority::of(secret).map_err(|_| no_randomness())?.fingerprint().to_string();
         let expires_ms = now_ms().saturating_add(u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
-        let join_token = JoinToken::draw(authority, expires_ms).ok_or_else(no_randomness)?;
+        let cluster_id = self.admin.shared().cluster_id().to_owned();
+        let join_token = JoinToken::draw(cluster_id, authority, expires_ms).ok_or_else(no_randomness)?;
         self.record(&request, "CreateNodeToken", String::new()).await;
         Ok(Response::new(CreateNodeTokenResponse { token: join_token.text(secret), expires_ms }))
     }

@@ -23,6 +23,7 @@ use futures::future::BoxFuture;
 use kv_memory::{Account, StallTimer};
 use kv_net::listen::canonical;
 use kv_net::tls::acceptor::Acceptor;
+use kv_net::tls::validity::Validity;
 use kv_node_state::connections::limits::{ConnectionLimiter, ConnectionPermit, Peer};
 use kv_node_state::connections::{Stream, begins};
 use kv_proto::limits::TIMEOUT_MS_MAX;
@@ -119,7 +120,14 @@ impl ConnectionHandle {
             state.until = Instant::now() + IDLE_TIMEOUT;
         }
         // Ignore client certificates, because a browser would present one on behalf of any web page.
-        Peer { permit, address: self.address, is_secured: state.is_secured, proven: None, is_asked: true }
+        Peer {
+            permit,
+            address: self.address,
+            is_secured: state.is_secured,
+            proven: None,
+            validity: Validity::UNLIMITED,
+            is_asked: true,
+        }
     }
 }
 

@@ -17,6 +17,7 @@ use futures::stream::{self, FuturesUnordered};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use kv_memory::{Charge, Class, Owner};
 use kv_node_base::refusals::not_ready;
+use kv_node_base::time::now_ms;
 use kv_node_catalog::ShardInfo;
 use kv_node_state::errors;
 use kv_node_state::router::{Space, no_leader};
@@ -44,7 +45,7 @@ use kv_raft::data_engine::{Change, ReadKeys, ReadView};
 use kv_raft::replica::ReadMode;
 use prost::Message as _;
 use tokio::sync::{Mutex, Semaphore, mpsc};
-use tokio::time::{Instant, interval, sleep};
+use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::Feeds;
@@ -70,9 +71,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of shards that are opened concurrently.
 const SHARDS_AT_ONCE: usize = 32;
-
-/// Interval between rechecks of the caller's read permission.
-const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The memory of an idle watch besides its parts, its keys and its header: its task, futures and timer.
 const WATCH_BYTES: usize = 1 << 10;
@@ -227,24 +225,26 @@ impl Watcher {
     /// Runs the watch until it fails or the node stops. `state` is from [`Self::admit`].
     pub(super) async fn run(&self, from: ResumePoints, mut state: Charge) -> Result<(), Explained> {
         let mut version = self.feeds.shared.current.watch();
-        let mut checks = interval(ACCESS_CHECK_INTERVAL);
         // Boxed, because every idle watch pays for the size of this future.
         let opened = Box::pin(self.start(from, &mut state)).await?;
         let mut parts: FuturesUnordered<_> = opened.into_iter().map(|part| self.follow_part(part)).collect();
+        let check = || self.check().map(|()| self.caller.lapsed(self.feeds.shared.view.load().access(), now_ms));
+        let mut lapsed = check()?;
         loop {
+            // The checks come first, so that no change is sent after the caller has lost its access.
             tokio::select! {
+                biased;
+                changed = version.changed() => match changed {
+                    Ok(()) => lapsed = check()?,
+                    Err(_) => return Ok(()),
+                },
+                () = &mut lapsed => lapsed = check()?,
                 Some((ended_bytes, opened)) = parts.next() => {
                     let opened = opened?;
                     // A split does not end a watch, even if memory is short.
                     state.set(state.bytes() - ended_bytes + state_bytes(&opened));
                     parts.extend(opened.into_iter().map(|part| self.follow_part(part)));
                 }
-                changed = version.changed() => match changed {
-                    Ok(()) => self.check()?,
-                    Err(_) => return Ok(()),
-                },
-                // The caller's credentials may have expired.
-                _ = checks.tick() => self.check()?,
             }
         }
     }

@@ -23,6 +23,7 @@ use axum::http::header::USER_AGENT;
 use axum::middleware::Next;
 use axum::response::Response;
 use kv_net::tls::authority::Holder;
+use kv_net::tls::validity::Validity;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -91,6 +92,8 @@ pub struct Peer {
     pub is_secured: bool,
     /// The identity in the peer's verified certificate.
     pub proven: Option<Holder>,
+    /// When that certificate ends.
+    pub validity: Validity,
     /// Whether the peer needs a certificate to count as a node.
     pub is_asked: bool,
 }

@@ -5,7 +5,8 @@
 //! certificate is renewed long before it expires.
 //!
 //! Invariants: an unreadable or invalid file leaves the previous keys in use, and logs a warning; so does a secret file
-//! that shares no secret with the previous one.
+//! that shares no secret with the previous one. A key that leaves its file ends the credentials that it has signed, also
+//! on open connections and streams.
 //!
 //! Not here: authorization (`access`); TLS itself (kv-net).
 
@@ -23,6 +24,7 @@ use kv_net::tls::authority::{Authority, Holder, IssueError};
 use kv_net::tls::connector::{Connector, SetupError, Trust};
 use kv_net::tls::fingerprint::Fingerprint;
 use kv_net::tls::secret::{ClusterSecret, SecretError};
+use kv_net::tls::validity::TrustedKeys;
 use kv_node_base::config::Config;
 use kv_node_base::data_path::DataPath;
 use kv_node_base::{atomic_file, log};
@@ -136,6 +138,8 @@ pub struct Keyring {
     connector: Connector,
     loaded: Mutex<Option<LoadedFiles>>,
     secrets: ArcSwap<Vec<ClusterSecret>>,
+    /// The same secrets, as the signers of login tokens.
+    login_keys: ArcSwap<TrustedKeys<ClusterSecret>>,
     join_token: Mutex<String>,
     provider: ArcSwapOption<Provider>,
     /// Expiry time of the client-facing certificate, or 0 if there is none.
@@ -185,6 +189,12 @@ impl Keyring {
     #[must_use]
     pub fn secrets(&self) -> Arc<Vec<ClusterSecret>> {
         self.secrets.load_full()
+    }
+
+    /// Returns the secrets that verify login tokens.
+    #[must_use]
+    pub fn login_keys(&self) -> Arc<TrustedKeys<ClusterSecret>> {
+        self.login_keys.load_full()
     }
 
     /// Returns the trusted identity provider, if one is configured.
@@ -243,10 +253,14 @@ impl Keyring {
             let settings =
                 ClaimSettings { issuer: &config.jwt_issuer, audience: &config.jwt_audience, roles: &config.jwt_roles };
             let provider = files.jwks.as_ref().map(|jwks| Provider::new(jwks, settings)).transpose();
-            let provider = provider.map_err(|why| KeyringError::Provider { path: config.jwks_file.clone(), why })?;
+            let mut provider =
+                provider.map_err(|why| KeyringError::Provider { path: config.jwks_file.clone(), why })?;
             self.take(config, secrets, &files)?;
             if let Some(Err(why)) = provider.as_ref().map(Provider::check_keys) {
                 log::warn!(path = %config.jwks_file.display(), "{why}");
+            }
+            if let Some((next, previous)) = provider.as_mut().zip(self.provider()) {
+                next.take_over(&previous);
             }
             self.provider.store(provider.map(Arc::new));
             self.join_token.lock().clear();
@@ -291,6 +305,9 @@ impl Keyring {
         let trusted: Vec<Fingerprint> = authorities.iter().map(Authority::fingerprint).collect();
         self.acceptor.renew(own.clone(), for_clients, (trusted.clone(), client_ca))?;
         self.connector.renew(Trust::Peers(trusted), Some(own))?;
+        let mut login_keys = TrustedKeys::new(secrets.to_vec());
+        login_keys.take_over(&self.login_keys());
+        self.login_keys.store(Arc::new(login_keys));
         self.secrets.store(Arc::new(secrets.to_vec()));
         self.expires_ms.store(expires_ms, Ordering::Relaxed);
         log::info!(authority = %authority.fingerprint(), "TLS certificates loaded");

@@ -96,7 +96,7 @@ impl PeerApi {
             let why = "a new node needs the cluster secret (cluster_secret_file) or a join token (`kvctl node token`)";
             return if is_let_in { Ok((Bytes::new(), false)) } else { Err(unknown(why)) };
         }
-        let join_token = JoinToken::open(&self.shared.keyring.secrets(), text);
+        let join_token = JoinToken::open(&self.shared.keyring.secrets(), self.shared.cluster_id(), text);
         let join_token = join_token.ok_or_else(|| unknown("the join token was not issued by this cluster"))?;
         let is_member = view.members().any(|node| node.instance_id == request.get_ref().instance_id);
         let is_valid = join_token.expires_ms > now_ms();

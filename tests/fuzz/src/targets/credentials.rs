@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use kv_net::tls::pem;
 use kv_net::tls::secret::ClusterSecret;
+use kv_net::tls::validity::TrustedKeys;
 use kv_node::security::access::credentials::{self, Claims, JoinToken, UserCredential};
 use kv_node::security::access::jwt::{ClaimSettings, Provider};
 use serde_json::{Value, json};
@@ -27,7 +28,7 @@ pub(super) const TARGET: Target = Target {
     words: "none HS256 ES256 P-384 null ENCRYPTED RSA Proc-Type: -----",
 };
 
-const CLAIMS: Claims = Claims { user_id: 1, password_version: 2, expires_ms: 3 };
+const CLUSTER_ID: &str = "c";
 const JWT_HEADER: &str = r#"{"alg":"EdDSA","kid":"k"}"#;
 const JWT_CLAIMS: &str = r#"{"iss":"i","aud":["a"],"sub":"s","nbf":1,"exp":99999999999,"r":{"s":["x"]}}"#;
 /// The issuer, the audience and the claim with the roles.
@@ -40,23 +41,24 @@ pub(super) fn secrets() -> Vec<ClusterSecret> {
 }
 
 fn join_token() -> JoinToken {
-    JoinToken { authority: "a".into(), number: vec![1], expires_ms: 2 }
+    JoinToken { authority: "a".into(), number: vec![1], expires_ms: 2, cluster_id: CLUSTER_ID.into() }
 }
 
 /// An accepted token has the content that was signed.
 fn token(input: &[u8]) -> Option<()> {
     let text = text(input)?;
     if JoinToken::read(text).is_some() {
-        assert_eq!(JoinToken::open(&secrets(), text)?, join_token());
-    } else if let UserCredential::Token(claims) = credentials::read(&secrets(), text)? {
-        assert_eq!(claims, CLAIMS);
+        assert_eq!(JoinToken::open(&secrets(), CLUSTER_ID, text)?, join_token());
+    } else if let UserCredential::Token(login) = credentials::read(&TrustedKeys::new(secrets()), CLUSTER_ID, text)? {
+        assert_eq!((login.user_id, login.password_version, login.validity.expires_ms), (1, 2, 3));
     }
     Some(())
 }
 
 fn token_seeds() -> Seeds {
     let secret = &secrets()[0];
-    texts(&[&credentials::token(secret, CLAIMS), &join_token().text(secret), "kvkey-0123-secret"])
+    let claims = Claims { user_id: 1, password_version: 2, expires_ms: 3, cluster_id: CLUSTER_ID.into() };
+    texts(&[&credentials::token(secret, &claims), &join_token().text(secret), "kvkey-0123-secret"])
 }
 
 /// Only parses the hash, because verifying is slow by design.

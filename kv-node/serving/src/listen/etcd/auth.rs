@@ -1,7 +1,8 @@
 //! Decides which clients an etcd port admits, and serves Authenticate and AuthStatus through kv's own login.
 //!
 //! Invariants: a login token must be unexpired when a call begins, and then lasts as long as the call, because no client
-//! can replace the token of a stream. A new password, a deleted user and a revoked role still affect open streams.
+//! can replace the token of a stream. A new password, a rotated secret, a deleted user and a revoked role still affect
+//! open streams.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use kv_etcd::{Body, Error, unauthenticated};
+use kv_net::tls::validity::Validity;
 use kv_node_base::config::Config;
 use kv_node_catalog::access::Principal;
 use kv_node_listeners::{gate, is_kept_out};
@@ -55,8 +57,8 @@ pub(super) fn identify(shared: &NodeShared, peer: &Peer, headers: &HeaderMap) ->
         };
         refusal(error, peer, expected)
     })?;
-    if let Caller::User(UserCredential::Token(claims)) = &mut caller {
-        claims.expires_ms = u64::MAX;
+    if let Caller::User(UserCredential::Token(login)) = &mut caller {
+        login.validity.expires_ms = Validity::NEVER;
     }
     Ok(caller)
 }
@@ -117,7 +119,7 @@ pub(super) async fn authenticate(
 }
 
 fn api_key_owner(shared: &NodeShared, text: &str) -> Option<Arc<Principal>> {
-    let Some(key @ UserCredential::Key { .. }) = credentials::read(&[], text) else { return None };
+    let key = credentials::read_api_key(text)?;
     let permissions = shared.authenticate(&Caller::User(key), &shared.view.load());
     if let Ok(CallerPermissions::Bound(principal)) = permissions { Some(principal) } else { None }
 }

@@ -1,7 +1,7 @@
 //! Authenticates a Redis connection by its client certificate or by AUTH.
 //!
-//! Invariants: a login lasts as long as its connection, but every command rechecks the user's permissions, password and
-//! API keys.
+//! Invariants: a login with a password lasts as long as its connection, but every command rechecks the credential and
+//! the user's permissions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use axum::Router;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use kv_memory::Owner;
+use kv_net::tls::validity::Validity;
 use kv_node_base::time::now_ms;
 use kv_node_catalog::access::admin_role;
 use kv_node_listeners::gate;
@@ -72,9 +73,10 @@ impl ConnectionCaller {
         let given = AccessServiceClient::new(self.routes.clone()).login(request).await;
         let mut caller =
             self.by_token(&given.map_err(|status| ServiceError::from_status(&status))?.into_inner().token)?;
-        if let Caller::User(UserCredential::Token(claims)) = &mut caller {
-            // The login must not expire, because Redis clients never reauthenticate a connection.
-            claims.expires_ms = u64::MAX;
+        if let Caller::User(UserCredential::Token(login)) = &mut caller {
+            // Redis clients never reauthenticate a connection. The credential is the password, and the token, which has
+            // not left this node, limits it neither by its expiry nor by its secret.
+            login.validity = Validity::UNLIMITED;
         }
         Ok(caller)
     }

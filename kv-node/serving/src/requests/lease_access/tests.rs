@@ -1,6 +1,7 @@
+use kv_net::tls::validity::Validity;
 use kv_node_base::refusals::refused;
 use kv_node_state::security::access::caller::Caller;
-use kv_node_state::security::access::credentials::UserCredential;
+use kv_node_state::security::access::credentials::{ExternalProof, UserCredential};
 use kv_proto::ids::KeyspaceId;
 use kv_proto::pb::access::v1::{Grant, Role, SecurityMode, User};
 use kv_proto::pb::v1::write_operation::Operation as WireOperation;
@@ -126,7 +127,12 @@ fn a_grant_ends_the_lease_of_a_user_that_may_write_no_more_than_the_caller() {
 fn a_jwt_or_certificate_owns_leases_as_its_user_or_with_roles_as_its_subject() {
     let owner = |name: &str, roles: &[&str]| {
         let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-        let caller = Caller::User(UserCredential::Named { name: name.to_owned(), roles, expires_ms: 0 });
+        let caller = Caller::User(UserCredential::Named {
+            name: name.to_owned(),
+            roles,
+            proof: ExternalProof::Jwt,
+            validity: Validity::UNLIMITED,
+        });
         let mut request = grant();
         permit_user(&mut request, &caller.permissions(&access(), || 0).unwrap(), KEYSPACE, &|| Ok(())).unwrap();
         header(&request).lease_caller.as_ref().unwrap().user

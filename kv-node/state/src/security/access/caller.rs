@@ -1,11 +1,15 @@
 //! The identity behind a request, and its current permissions.
 //!
-//! Invariants: every call checks the credentials against the newest catalog, so a revocation also affects open streams.
+//! Invariants: [`Caller::permissions`] is the one check that a credential is still valid: against the newest catalog, the
+//! clock and the keys that the node trusts. Every call repeats it, and so does every stream when the catalog changes or
+//! [`Caller::lapsed`] completes.
 //!
 //! Not here: parsing and verifying credentials (kv-node-listeners, `credentials`).
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
+use kv_net::tls::validity::{Lapse, Validity};
 use kv_node_catalog::access::{Access, Principal};
 use kv_node_catalog::rights::Permissions;
 use kv_proto::errors::ServiceError;
@@ -13,7 +17,7 @@ use kv_proto::ids::{CONSUMER_PREFIX, LOCK_PREFIX};
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::access::v1::{Key, User, Verb};
 
-use crate::security::access::credentials::{UserCredential, is_same};
+use crate::security::access::credentials::{ExternalProof, UserCredential, is_same};
 use crate::security::access::denial::{AccessError, KeyDenial};
 
 /// The identity of a request's sender.
@@ -102,7 +106,7 @@ impl Caller {
             Self::Anonymous | Self::Rejected(_) => return "anyone".to_owned(),
             Self::Node => return "node".to_owned(),
             Self::Operator => return "operator".to_owned(),
-            Self::User(UserCredential::Token(claims)) => access.user(claims.user_id),
+            Self::User(UserCredential::Token(login)) => access.user(login.user_id),
             Self::User(UserCredential::Key { id, .. }) => access.key(id).map(|(user, _)| user),
             Self::User(UserCredential::Named { name, roles, .. }) => return access.audit_name(name, !roles.is_empty()),
         };
@@ -122,6 +126,21 @@ impl Caller {
         }
     }
 
+    /// Waits until the credentials end without a change of the catalog: they expire, or their signing key is withdrawn.
+    #[must_use]
+    pub fn lapsed(&self, access: &Access, now_ms: fn() -> u64) -> BoxFuture<'static, ()> {
+        let validity = match self {
+            Self::Anonymous | Self::Rejected(_) | Self::Node | Self::Operator => None,
+            Self::User(UserCredential::Token(login)) => Some(login.validity.clone()),
+            Self::User(UserCredential::Named { validity, .. }) => Some(validity.clone()),
+            Self::User(UserCredential::Key { id, .. }) => access.key(id).map(|(_, key)| key_validity(key)),
+        };
+        match validity.filter(|validity| *validity != Validity::UNLIMITED) {
+            Some(validity) => Box::pin(validity.ended(now_ms)),
+            None => Box::pin(std::future::pending()),
+        }
+    }
+
     /// Returns the catalog's records of the caller's user and API key, without checking its credentials. A caller whose
     /// roles come from an identity provider has none.
     #[must_use]
@@ -129,7 +148,7 @@ impl Caller {
         let Self::User(credential) = self else { return None };
         let principal = match credential {
             UserCredential::Key { id, .. } => return access.key(id).map(|(owner, key)| (&owner.user, Some(key))),
-            UserCredential::Token(claims) => access.user(claims.user_id),
+            UserCredential::Token(login) => access.user(login.user_id),
             UserCredential::Named { name, roles, .. } => access.user_by_name(name).filter(|_| roles.is_empty()),
         };
         principal.map(|principal| (&principal.user, None))
@@ -140,8 +159,8 @@ impl Caller {
     pub fn may_be_newer_than(&self, access: &Access) -> bool {
         match self {
             Self::Anonymous | Self::Rejected(_) | Self::Node | Self::Operator => false,
-            Self::User(UserCredential::Token(claims)) => {
-                access.user(claims.user_id).is_none_or(|known| known.user.password_version < claims.password_version)
+            Self::User(UserCredential::Token(login)) => {
+                access.user(login.user_id).is_none_or(|known| known.user.password_version < login.password_version)
             }
             Self::User(UserCredential::Named { name, roles, .. }) => {
                 roles.is_empty() && access.user_by_name(name).is_none()
@@ -151,29 +170,48 @@ impl Caller {
     }
 }
 
+fn key_validity(key: &Key) -> Validity {
+    Validity { expires_ms: if key.expires_ms == 0 { Validity::NEVER } else { key.expires_ms }, signer: None }
+}
+
+fn external_lapse(proof: ExternalProof, lapse: Lapse) -> ServiceError {
+    unknown(match (proof, lapse) {
+        (ExternalProof::Jwt, Lapse::Expired) => "the token has expired: get a new one",
+        (ExternalProof::Jwt, Lapse::SignerWithdrawn) => "the token's key was removed from jwks_file: get a new token",
+        (ExternalProof::Certificate, Lapse::Expired) => "the client certificate has expired: connect with a new one",
+        (ExternalProof::Certificate, Lapse::SignerWithdrawn) => {
+            "the client certificate's CA was removed from tls_client_ca: connect with a new certificate"
+        }
+    })
+}
+
 fn user(credential: &UserCredential, access: &Access, now_ms: fn() -> u64) -> Result<Arc<Principal>, ServiceError> {
     match credential {
-        UserCredential::Token(claims) => {
-            let principal = access.user(claims.user_id).ok_or_else(|| unknown("the user of this token was deleted"))?;
-            if principal.user.password_version != claims.password_version {
+        UserCredential::Token(login) => {
+            let principal = access.user(login.user_id).ok_or_else(|| unknown("the user of this token was deleted"))?;
+            if principal.user.password_version != login.password_version {
                 return Err(unknown("the password has changed since this token was issued: log in again"));
             }
-            if claims.expires_ms <= now_ms() {
-                return Err(unknown("the token has expired: log in again"));
+            match login.validity.lapse(now_ms) {
+                Some(Lapse::Expired) => Err(unknown("the token has expired: log in again")),
+                Some(Lapse::SignerWithdrawn) => {
+                    Err(unknown("the cluster secret was rotated since this token was issued: log in again"))
+                }
+                None => Ok(Arc::clone(principal)),
             }
-            Ok(Arc::clone(principal))
         }
         // An external issuer has authenticated the user, but this cluster's roles define its permissions.
-        UserCredential::Named { name, roles, expires_ms } => {
-            if *expires_ms != 0 && *expires_ms <= now_ms() {
-                return Err(unknown("the token has expired: get a new one"));
+        UserCredential::Named { name, roles, proof, validity } => {
+            if let Some(lapse) = validity.lapse(now_ms) {
+                return Err(external_lapse(*proof, lapse));
             }
             match access.user_by_name(name) {
                 Some(known) if roles.is_empty() => Ok(Arc::clone(known)),
                 None if roles.is_empty() => {
-                    // A certificate has no expiry here, and cannot name roles.
-                    let or_roles =
-                        if *expires_ms == 0 { "" } else { ", or set jwt_roles to the token's claim with roles" };
+                    let or_roles = match proof {
+                        ExternalProof::Certificate => "",
+                        ExternalProof::Jwt => ", or set jwt_roles to the token's claim with roles",
+                    };
                     Err(unknown(&format!("there is no user {name:?}: create it with `kvctl user create`{or_roles}")))
                 }
                 Some(_) | None => Ok(Arc::new(Principal::named(name, roles, access))),
@@ -182,7 +220,7 @@ fn user(credential: &UserCredential, access: &Access, now_ms: fn() -> u64) -> Re
         UserCredential::Key { id, hash } => {
             let found = access.key(id).filter(|(_, key)| is_same(&key.hash, hash));
             let (principal, key) = found.ok_or_else(|| unknown("the API key does not exist or was deleted"))?;
-            if key.expires_ms != 0 && key.expires_ms <= now_ms() {
+            if key_validity(key).lapse(now_ms).is_some() {
                 return Err(unknown(&format!("API key {id} has expired: create a new one")));
             }
             Ok(Arc::clone(principal))
@@ -244,10 +282,11 @@ pub fn unknown(why: &str) -> ServiceError {
 mod tests {
     use kv_proto::pb::access::v1::{Grant, Role, SecurityMode};
 
-    use super::super::credentials::{Claims, NewApiKey};
+    use super::super::credentials::{Login, NewApiKey};
     use super::*;
 
     const KEYSPACE: NamedKeyspace<'static> = NamedKeyspace { id: 3, name: "x" };
+    const UNTIL_10: Validity = Validity { expires_ms: 10, signer: None };
 
     fn access(mode: SecurityMode, user: User) -> Access {
         let reads = Grant { verbs: vec![Verb::Read.into()], keyspace_id: 3, prefix: "a:".into() };
@@ -272,7 +311,7 @@ mod tests {
     #[test]
     fn a_token_is_invalidated_by_a_password_change_or_user_deletion() {
         let credential = |password_version| {
-            Caller::User(UserCredential::Token(Claims { user_id: 7, password_version, expires_ms: 10 }))
+            Caller::User(UserCredential::Token(Login { user_id: 7, password_version, validity: UNTIL_10 }))
         };
         let closed = access(SecurityMode::Required, ann());
         let permissions = credential(2).permissions(&closed, || 5).unwrap();
@@ -318,7 +357,12 @@ mod tests {
         let access = access(SecurityMode::Required, User { tenant_id: 4, ..ann() });
         let caller = |name: &str, roles: &[&str]| {
             let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-            Caller::User(UserCredential::Named { name: name.to_owned(), roles, expires_ms: 10 })
+            Caller::User(UserCredential::Named {
+                name: name.to_owned(),
+                roles,
+                proof: ExternalProof::Jwt,
+                validity: UNTIL_10,
+            })
         };
         let external = caller("ann", &["unknown-here"]);
         let Ok(CallerPermissions::Bound(principal)) = external.permissions(&access, || 5) else {

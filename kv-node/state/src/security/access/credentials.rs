@@ -1,7 +1,8 @@
 //! Creates and verifies credentials: passwords, short-lived login tokens, API keys and join tokens.
 //!
-//! Invariants: the cluster secret alone verifies a token, so every node accepts it, even after a restart; only hashes
-//! of passwords and API keys are stored.
+//! Invariants: the cluster secret alone verifies a token, so every node accepts it, even after a restart; a token
+//! names its cluster, because a restored cluster may have the same secret; only hashes of passwords and API keys are
+//! stored.
 //!
 //! Not here: checking for expiry and revocation (`caller`).
 
@@ -11,6 +12,7 @@ use aws_lc_rs::{constant_time, digest, hmac, rand};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kv_net::tls::secret::ClusterSecret;
+use kv_net::tls::validity::{TrustedKeys, Validity};
 use prost::Message as _;
 
 /// Prefixes that make tokens and API keys recognizable wherever they appear.
@@ -31,7 +33,7 @@ pub const PASSWORD_BYTES_MAX: usize = 1024;
 const HASH_COSTS_MAX: [(&str, u32); 3] = [("m", 2 << 20), ("t", 64), ("p", 64)];
 
 /// The signed content of a login token.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Claims {
     /// The user that logged in.
     #[prost(uint64, tag = "1")]
@@ -42,13 +44,36 @@ pub struct Claims {
     /// Expiry time in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "3")]
     pub expires_ms: u64,
+    /// The cluster that issued the token. Empty in the tokens of 0.1.1 and earlier.
+    #[prost(string, tag = "4")]
+    pub cluster_id: String,
+}
+
+/// A login whose token has been verified.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Login {
+    /// The user that logged in.
+    pub user_id: u64,
+    /// The version of the password that the user gave.
+    pub password_version: u64,
+    /// The token's expiry, and the cluster secret that signed it.
+    pub validity: Validity,
+}
+
+/// The way in which an external issuer has identified a user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExternalProof {
+    /// A client certificate.
+    Certificate,
+    /// A JWT of the identity provider.
+    Jwt,
 }
 
 /// The credential that a user presented.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UserCredential {
     /// A login token, issued in exchange for a password.
-    Token(Claims),
+    Token(Login),
     /// An API key.
     Key {
         /// The API key's public id.
@@ -62,8 +87,10 @@ pub enum UserCredential {
         name: String,
         /// The roles that the issuer asserts. If empty, the roles of the local user with this name apply.
         roles: Vec<String>,
-        /// Expiry time in milliseconds since the Unix epoch, or 0 if valid for the whole connection.
-        expires_ms: u64,
+        /// The kind of credential.
+        proof: ExternalProof,
+        /// The credential's expiry, and the CA or the provider's key that signed it.
+        validity: Validity,
     },
 }
 
@@ -94,18 +121,23 @@ impl TokenKind {
         Some((URL_SAFE_NO_PAD.decode(message).ok()?, URL_SAFE_NO_PAD.decode(signature).ok()?))
     }
 
-    /// Returns the token's message if any of `secrets` signed it.
-    fn open<M: prost::Message + Default>(self, secrets: &[ClusterSecret], text: &str) -> Option<M> {
+    /// Returns the token's message if `secret` signed it.
+    fn open<M: prost::Message + Default>(self, secret: &ClusterSecret, text: &str) -> Option<M> {
         let (message, signature) = self.parts(text)?;
-        let is_ours = |secret| hmac::verify(&self.key(secret), &message, &signature).is_ok();
-        if secrets.iter().any(is_ours) { M::decode(message.as_slice()).ok() } else { None }
+        hmac::verify(&self.key(secret), &message, &signature).ok()?;
+        M::decode(message.as_slice()).ok()
     }
+}
+
+/// Returns whether a token that names the cluster `named` may be used in this one. Earlier releases name none.
+fn is_for_cluster(named: &str, cluster_id: &str) -> bool {
+    named.is_empty() || named == cluster_id
 }
 
 /// Returns a signed login token.
 #[must_use]
-pub fn token(secret: &ClusterSecret, claims: Claims) -> String {
-    TOKENS.sign(secret, &claims)
+pub fn token(secret: &ClusterSecret, claims: &Claims) -> String {
+    TOKENS.sign(secret, claims)
 }
 
 /// A join token: admits one new node to the cluster, and names the CA that the node must trust.
@@ -120,15 +152,18 @@ pub struct JoinToken {
     /// Expiry time in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "3")]
     pub expires_ms: u64,
+    /// The cluster that issued the token. Empty in the tokens of 0.1.1 and earlier.
+    #[prost(string, tag = "4")]
+    pub cluster_id: String,
 }
 
 impl JoinToken {
     /// Generates a token. Returns `None` if the system's random source fails.
     #[must_use]
-    pub fn draw(authority: String, expires_ms: u64) -> Option<Self> {
+    pub fn draw(cluster_id: String, authority: String, expires_ms: u64) -> Option<Self> {
         let mut number = vec![0; 16];
         rand::fill(&mut number).ok()?;
-        Some(Self { authority, number, expires_ms })
+        Some(Self { authority, number, expires_ms, cluster_id })
     }
 
     /// Returns the signed text to give to the new node.
@@ -137,10 +172,11 @@ impl JoinToken {
         JOIN_TOKENS.sign(secret, self)
     }
 
-    /// Verifies and decodes a token. Returns `None` unless one of `secrets` signed it.
+    /// Verifies and decodes a token. Returns `None` unless one of `secrets` signed it for this cluster.
     #[must_use]
-    pub fn open(secrets: &[ClusterSecret], text: &str) -> Option<Self> {
-        JOIN_TOKENS.open(secrets, text)
+    pub fn open(secrets: &[ClusterSecret], cluster_id: &str, text: &str) -> Option<Self> {
+        let token: Self = secrets.iter().find_map(|secret| JOIN_TOKENS.open(secret, text))?;
+        is_for_cluster(&token.cluster_id, cluster_id).then_some(token)
     }
 
     /// Decodes a token without verifying it, for the joining node, which lacks the cluster secret.
@@ -156,14 +192,28 @@ pub fn is_one(text: &str) -> bool {
     text.starts_with(KEY) || text.starts_with(TOKEN)
 }
 
-/// Parses a bearer credential. Returns `None` for an unknown format, or a token that none of `secrets` signed.
+/// Parses a bearer credential. Returns `None` for an unknown format, or a token that none of `secrets` signed for this
+/// cluster.
 #[must_use]
-pub fn read(secrets: &[ClusterSecret], text: &str) -> Option<UserCredential> {
-    if let Some(rest) = text.strip_prefix(KEY) {
-        let (id, secret) = rest.split_once('-')?;
-        return Some(UserCredential::Key { id: id.to_owned(), hash: hash(secret) });
-    }
-    TOKENS.open(secrets, text).map(UserCredential::Token)
+pub fn read(secrets: &TrustedKeys<ClusterSecret>, cluster_id: &str, text: &str) -> Option<UserCredential> {
+    read_api_key(text).or_else(|| read_login(secrets, cluster_id, text).map(UserCredential::Token))
+}
+
+/// Parses an API key. Returns `None` for any other text.
+#[must_use]
+pub fn read_api_key(text: &str) -> Option<UserCredential> {
+    let (id, secret) = text.strip_prefix(KEY)?.split_once('-')?;
+    Some(UserCredential::Key { id: id.to_owned(), hash: hash(secret) })
+}
+
+fn read_login(secrets: &TrustedKeys<ClusterSecret>, cluster_id: &str, text: &str) -> Option<Login> {
+    let (claims, signer) =
+        secrets.iter().find_map(|(secret, signer)| Some((TOKENS.open::<Claims>(secret, text)?, signer)))?;
+    is_for_cluster(&claims.cluster_id, cluster_id).then(|| Login {
+        user_id: claims.user_id,
+        password_version: claims.password_version,
+        validity: Validity { expires_ms: claims.expires_ms, signer: Some(signer.clone()) },
+    })
 }
 
 fn hash(secret: &str) -> Vec<u8> {
@@ -236,39 +286,56 @@ pub fn is_password(password: &str, kept: &str) -> bool {
 mod tests {
     use super::*;
 
+    fn claims(cluster_id: &str) -> Claims {
+        Claims { user_id: 7, password_version: 2, expires_ms: 1_000, cluster_id: cluster_id.to_owned() }
+    }
+
     #[test]
     fn a_token_verifies_only_with_its_secret_and_cannot_be_altered() {
         let (ours, other) = (ClusterSecret::generate().unwrap(), ClusterSecret::generate().unwrap());
-        let claims = Claims { user_id: 7, password_version: 2, expires_ms: 1_000 };
-        let text = token(&ours, claims);
-        assert_eq!(read(&[other.clone(), ours.clone()], &text), Some(UserCredential::Token(claims)));
-        assert_eq!(read(&[other], &text), None);
-        let forged = token(&ClusterSecret::generate().unwrap(), Claims { user_id: 1, ..claims });
+        let text = token(&ours, &claims("here"));
+        let both = TrustedKeys::new(vec![other.clone(), ours.clone()]);
+        let validity = Validity { expires_ms: 1_000, signer: both.signer_of(&ours).cloned() };
+        let login = Login { user_id: 7, password_version: 2, validity };
+        assert_eq!(read(&both, "here", &text), Some(UserCredential::Token(login)));
+        assert_eq!(read(&TrustedKeys::new(vec![other]), "here", &text), None);
+        let forged = token(&ClusterSecret::generate().unwrap(), &Claims { user_id: 1, ..claims("here") });
         let (claims, _) = forged.split_once('.').unwrap();
         let (_, signature) = text.split_once('.').unwrap();
-        assert_eq!(read(&[ours], &format!("{claims}.{signature}")), None);
+        assert_eq!(read(&both, "here", &format!("{claims}.{signature}")), None);
+    }
+
+    #[test]
+    fn a_token_of_another_cluster_with_the_same_secret_is_refused() {
+        let secret = ClusterSecret::generate().unwrap();
+        let secrets = TrustedKeys::new(vec![secret.clone()]);
+        for (issuer, is_accepted) in [("here", true), ("there", false), ("", true)] {
+            assert_eq!(read(&secrets, "here", &token(&secret, &claims(issuer))).is_some(), is_accepted, "{issuer}");
+            let join_token = JoinToken::draw(issuer.into(), "sha256:00".into(), 7).unwrap().text(&secret);
+            assert_eq!(JoinToken::open(secrets.keys(), "here", &join_token).is_some(), is_accepted, "{issuer}");
+        }
     }
 
     #[test]
     fn an_invitation_is_not_accepted_as_a_token() {
         let secret = ClusterSecret::generate().unwrap();
-        let join_token = JoinToken::draw("sha256:00".into(), 7).unwrap();
+        let join_token = JoinToken::draw("here".into(), "sha256:00".into(), 7).unwrap();
         let text = join_token.text(&secret);
         assert_eq!(JoinToken::read(&text), Some(join_token.clone()));
-        assert_eq!(JoinToken::open(std::slice::from_ref(&secret), &text), Some(join_token));
-        assert_eq!(JoinToken::open(&[ClusterSecret::generate().unwrap()], &text), None);
-        assert_eq!(read(&[secret], &text.replace("kvjoin-", TOKEN)), None);
+        assert_eq!(JoinToken::open(std::slice::from_ref(&secret), "here", &text), Some(join_token));
+        assert_eq!(JoinToken::open(&[ClusterSecret::generate().unwrap()], "here", &text), None);
+        assert_eq!(read(&TrustedKeys::new(vec![secret]), "here", &text.replace("kvjoin-", TOKEN)), None);
     }
 
     #[test]
     fn an_api_key_is_identified_by_its_hash() {
         let key = NewApiKey::draw().unwrap();
-        let Some(UserCredential::Key { id, hash }) = read(&[], &key.text) else { panic!("it is a key") };
+        let Some(UserCredential::Key { id, hash }) = read_api_key(&key.text) else { panic!("it is a key") };
         assert!(id == key.id && is_same(&hash, &key.hash));
         let other = NewApiKey::draw().unwrap();
         assert!(!is_same(&other.hash, &key.hash));
-        assert_eq!(read(&[], "kvkey-0011"), None);
-        assert_eq!(read(&[], "something else"), None);
+        assert_eq!(read_api_key("kvkey-0011"), None);
+        assert_eq!(read_api_key("something else"), None);
     }
 
     #[test]

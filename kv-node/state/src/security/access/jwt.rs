@@ -13,10 +13,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::errors::{Error, ErrorKind};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, Validation, decode};
+use kv_net::tls::validity::{Signer, Validity};
 use serde_json::Value;
 
 use self::key_set::{KeySet, SUPPORTED};
-use super::credentials::UserCredential;
+use super::credentials::{ExternalProof, UserCredential};
 
 /// Tolerated clock skew between the identity provider and the node.
 const LEEWAY_SECONDS: f64 = 30.0;
@@ -68,6 +69,11 @@ impl Provider {
         Ok(Self { keys, issuer: issuer.to_owned(), audience: audience.to_owned(), roles: roles.to_owned() })
     }
 
+    /// Takes the place of `previous`. Tokens that it has verified end, unless this provider has their key too.
+    pub fn take_over(&mut self, previous: &Self) {
+        self.keys.take_over(&previous.keys);
+    }
+
     /// Fails if the key set can verify no token at all.
     pub fn check_keys(&self) -> Result<(), String> {
         if self.keys.is_empty() {
@@ -82,14 +88,14 @@ impl Provider {
     }
 
     fn read_at(&self, token: &str, now_seconds: f64) -> Result<UserCredential, String> {
-        let claims = self.verify(token)?;
+        let (claims, signer) = self.verify(token)?;
         let name = claims.get("sub").and_then(Value::as_str).ok_or("the token has no subject (sub)")?.to_owned();
-        let expires_ms = valid_until_ms(&claims, now_seconds)?;
-        Ok(UserCredential::Named { name, roles: roles(&claims, &self.roles), expires_ms })
+        let validity = Validity { expires_ms: valid_until_ms(&claims, now_seconds)?, signer: Some(signer.clone()) };
+        Ok(UserCredential::Named { name, roles: roles(&claims, &self.roles), proof: ExternalProof::Jwt, validity })
     }
 
-    /// The claims of a token whose signature, issuer and audience are right.
-    fn verify(&self, token: &str) -> Result<Claims, String> {
+    /// The claims of a token whose signature, issuer and audience are right, and the key that signed it.
+    fn verify(&self, token: &str) -> Result<(Claims, &Signer), String> {
         self.check_keys()?;
         let header = token.split('.').next().and_then(|header| URL_SAFE_NO_PAD.decode(header).ok());
         let header = header.and_then(|header| serde_json::from_slice::<Header>(&header).ok());
@@ -110,9 +116,9 @@ impl Provider {
                 "jwks_file has no {alg} key with the token's key id (kid): save the provider's current keys"
             ));
         }
-        for key in keys {
+        for (key, signer) in keys {
             match decode::<Claims>(token, key, &validation) {
-                Ok(verified) => return Ok(verified.claims),
+                Ok(verified) => return Ok((verified.claims, signer)),
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidSignature) => {}
                 Err(error) => return Err(self.explain(&error)),
             }
@@ -243,7 +249,7 @@ mod tests {
         for exp in [json!(u64::MAX), json!(1e300), json!(now as f64 + 60.5)] {
             let credential = provider.read(&token(header.clone(), with("exp", exp.clone())));
             assert!(
-                matches!(credential, Ok(UserCredential::Named { expires_ms, .. }) if expires_ms > now * 1000),
+                matches!(credential, Ok(UserCredential::Named { validity, .. }) if validity.expires_ms > now * 1000),
                 "{exp}"
             );
         }

@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::Algorithm::{ES256, ES384, EdDSA, PS256, PS384, PS512, RS256, RS384, RS512};
 use jsonwebtoken::{Algorithm, DecodingKey};
+use kv_net::tls::validity::{Signer, TrustedKeys};
 use serde_json::Value;
 
 /// The supported algorithms, for error messages.
@@ -16,12 +17,21 @@ pub(super) const SUPPORTED: &str = "RS256, RS384, RS512, PS256, PS384, PS512, ES
 const ENCRYPTION_PREFIXES: [&str; 3] = ["RSA-OAEP", "RSA1_5", "ECDH-"];
 
 /// The signature keys of a file. There may be none: the node then still serves users with other credentials.
-pub(super) struct KeySet(Vec<Key>);
+pub(super) struct KeySet(TrustedKeys<Key>);
 
 struct Key {
     id: Option<String>,
     algorithms: Vec<Algorithm>,
     public: DecodingKey,
+    /// The members of the JWK that `public` was made from.
+    components: [Option<String>; 4],
+}
+
+/// Equal keys verify the same tokens.
+impl PartialEq for Key {
+    fn eq(&self, other: &Self) -> bool {
+        self.id == other.id && self.algorithms == other.algorithms && self.components == other.components
+    }
 }
 
 impl KeySet {
@@ -35,18 +45,24 @@ impl KeySet {
         if keys.is_empty() {
             return Err("holds no key".to_owned());
         }
-        Ok(Self(keys.iter().filter_map(Key::parse).collect()))
+        Ok(Self(TrustedKeys::new(keys.iter().filter_map(Key::parse).collect())))
+    }
+
+    /// Ends the tokens of the keys that only `previous` has.
+    pub(super) fn take_over(&mut self, previous: &Self) {
+        self.0.take_over(&previous.0);
     }
 
     /// Whether no key of the file can verify a supported signature.
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.0.keys().is_empty()
     }
 
     /// The keys that may have signed a token with this header. Key ids are optional, and need not be unique.
-    pub(super) fn candidates(&self, algorithm: Algorithm, id: Option<&str>) -> Vec<&DecodingKey> {
+    pub(super) fn candidates(&self, algorithm: Algorithm, id: Option<&str>) -> Vec<(&DecodingKey, &Signer)> {
         let has_id = |key: &Key| key.id.as_deref().zip(id).is_none_or(|(own, wanted)| own == wanted);
-        self.0.iter().filter(|key| key.algorithms.contains(&algorithm) && has_id(key)).map(|key| &key.public).collect()
+        let fitting = self.0.iter().filter(|(key, _)| key.algorithms.contains(&algorithm) && has_id(key));
+        fitting.map(|(key, signer)| (&key.public, signer)).collect()
     }
 }
 
@@ -81,6 +97,7 @@ impl Key {
         if let Ok(only) = named.parse::<Algorithm>() {
             algorithms.retain(|algorithm| *algorithm == only);
         }
-        (!algorithms.is_empty()).then(|| Self { id: text("kid").map(str::to_owned), algorithms, public })
+        let components = ["n", "e", "x", "y"].map(encoded);
+        (!algorithms.is_empty()).then(|| Self { id: text("kid").map(str::to_owned), algorithms, public, components })
     }
 }

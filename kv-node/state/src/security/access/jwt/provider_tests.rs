@@ -139,8 +139,10 @@ fn a_token_may_have_fractions_a_spaced_header_and_any_subject() {
     };
     let header = r#"{"alg":"EdDSA"}"#;
     for header in [header, r#"{ "alg": "EdDSA" }"#, "{\n  \"alg\": \"EdDSA\"\n}"] {
-        let expected = UserCredential::Named { name: "auth0|Zoë 7".into(), roles: vec![], expires_ms: 130_750 };
-        assert_eq!(read(header, "auth0|Zoë 7"), Ok(expected));
+        let Ok(UserCredential::Named { name, roles, validity, .. }) = read(header, "auth0|Zoë 7") else {
+            panic!("{header} is refused")
+        };
+        assert_eq!((name.as_str(), roles.len(), validity.expires_ms), ("auth0|Zoë 7", 0, 130_750));
     }
     for subject in ["", "ann\r\n+OK", "\u{1b}[2Jann"] {
         // The name is neither refused nor cleaned, which could turn it into the name of another user.
