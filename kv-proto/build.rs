@@ -48,6 +48,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         .extern_path(".kv.v1.EtcdCall", "crate::pb::etcd::shard::Call")
         .extern_path(".kv.v1.EtcdReply", "crate::pb::etcd::shard::Reply")
+        .boxed(".kv.redis.v1.Job.audit")
         .boxed(".kv.v1.BatchWriteResponse.bound_violation")
         .boxed(".kv.v1.Condition.expected.no_other_heads")
         .boxed(".kv.v1.ParticipateResponse.refused_add")

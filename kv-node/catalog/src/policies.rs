@@ -20,6 +20,19 @@ pub struct Policy {
     pub max_age: Option<u64>,
 }
 
+impl Policy {
+    /// Returns whether the audit log records a write, or else a read.
+    #[must_use]
+    #[inline]
+    pub fn audits(&self, is_write: bool) -> bool {
+        match self.audit {
+            AuditLevel::Unspecified | AuditLevel::Off => false,
+            AuditLevel::Writes => is_write,
+            AuditLevel::All => true,
+        }
+    }
+}
+
 /// The policies of all keyspaces that have one, and all tenants except deleted ones.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Policies {
@@ -61,6 +74,12 @@ impl Policies {
     #[inline]
     pub fn of(&self, keyspace: u32) -> Option<&Policy> {
         self.by_keyspace.get(&keyspace)
+    }
+
+    /// Returns a keyspace's policy if it audits reads.
+    #[must_use]
+    pub fn auditing_reads(&self, keyspace: u32) -> Option<&Policy> {
+        self.by_keyspace.get(&keyspace).filter(|policy| policy.audits(false))
     }
 
     /// All tenants except deleted ones.

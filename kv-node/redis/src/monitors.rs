@@ -3,17 +3,18 @@
 //! Invariants:
 //! - Commands carry keys and values, so a monitor sees one only while its user has the observe permission and may read
 //!   the command's whole database.
+//! - A monitor has an audit event in a database that audits reads before it sees a command of that database.
 //! - Credentials are never shown.
-//! - Lock order: the monitor list, then one client's state.
+//! - Lock order: the monitor list, then one client's state, then its audited databases.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use kv_resp::Reply;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use crate::client::{Client, reads_all};
 use crate::node::Caller;
@@ -24,8 +25,14 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Default)]
 pub(crate) struct Monitors {
-    clients: RwLock<BTreeMap<u64, Arc<Client>>>,
+    clients: RwLock<BTreeMap<u64, Monitor>>,
     is_active: AtomicBool,
+}
+
+struct Monitor {
+    client: Arc<Client>,
+    /// The databases in which the monitor has an audit event.
+    audited: Mutex<BTreeSet<u32>>,
 }
 
 pub(crate) fn may_monitor(caller: &dyn Caller, database: u32) -> bool {
@@ -41,7 +48,7 @@ impl Monitors {
     /// Adds a monitor, and confirms that before its first line.
     pub(crate) fn add(&self, client: &Arc<Client>) {
         let mut clients = self.clients.write();
-        clients.insert(client.id, Arc::clone(client));
+        clients.insert(client.id, Monitor { client: Arc::clone(client), audited: Mutex::default() });
         self.is_active.store(true, Ordering::Relaxed);
         let mut state = client.state.lock();
         state.settings.is_monitor = true;
@@ -61,9 +68,14 @@ impl Monitors {
         let now = unix_time();
         let source = format!("{}.{:06} [{database} {}]", now.as_secs(), now.subsec_micros(), sender.address);
         let line = Reply::Status((source + &arguments(name, words)).into());
-        for client in self.clients.read().values().filter(|client| client.id != sender.id) {
+        for Monitor { client, audited } in self.clients.read().values().filter(|monitor| monitor.client.id != sender.id)
+        {
             let mut state = client.state.lock();
             if may_monitor(&*state.caller, database) {
+                let mut audited = audited.lock();
+                if !audited.contains(&database) && state.caller.audit_read(database, "monitor") {
+                    audited.insert(database);
+                }
                 client.push_reply(&mut state, &line);
             }
         }

@@ -235,7 +235,7 @@ pub trait Caller: Send + Sync {
     fn permissions(&self, database: u32) -> Result<Option<Rights>, ServiceError>;
 
     /// Charges a job to the tenant's quotas and records it in the audit log, if the keyspace's policy requires that.
-    fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError>;
+    fn admit(&self, database: u32, job: &mut Job) -> Result<(), ServiceError>;
 
     /// Returns the owner of the memory that the connection holds while it uses a database.
     fn owner(&self, _database: u32) -> Owner {
@@ -250,6 +250,11 @@ pub trait Caller: Send + Sync {
 
     /// Records in the audit log, if the node has one, that a command was denied with this error.
     fn audit_denial(&self, _database: u32, _command: &str, _error: &str) {}
+
+    /// Records that a command shows values of a database without a job. Returns whether the database audits reads.
+    fn audit_read(&self, _database: u32, _command: &str) -> bool {
+        false
+    }
 
     /// Returns all users with their permissions in a database, if the caller has the manage permission.
     fn users(&self, database: u32) -> Result<Vec<UserPermissions>, ServiceError>;

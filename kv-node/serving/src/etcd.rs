@@ -22,13 +22,15 @@ use futures::stream::{self, BoxStream};
 use kv_etcd::node::{Identity, Leadership, PinChange, Quota};
 use kv_node_base::refusals::refused;
 use kv_node_base::time::now_ms;
-use kv_node_catalog::ShardInfo;
 use kv_node_catalog::access::Access;
+use kv_node_catalog::policies::Policy;
+use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_node_state::connections::port::Serving;
 use kv_node_state::node::shared::TenantConnection;
 use kv_node_state::router::{creating, tenant_of};
 use kv_node_state::security::access::caller::{Caller, CallerPermissions, KeyScope, NamedKeyspace};
 use kv_node_state::security::access::denial::AccessError;
+use kv_node_state::security::audit::actor::Actor;
 use kv_proto::errors::ServiceError;
 use kv_proto::etcd::{DEFAULT_KEYSPACE, Selection};
 use kv_proto::ids::KeyspaceId;
@@ -247,6 +249,8 @@ pub(crate) struct EtcdCaller {
     pub(crate) caller: Caller,
     /// The client's address, for the audit log.
     pub(crate) address: IpAddr,
+    /// False if the last call or check found that the keyspace does not audit reads, so that the request has no event.
+    pub(crate) is_audited: AtomicBool,
     /// Counts a long-lived stream towards the limit of the caller's tenant.
     pub(crate) _stream: Option<TenantConnection>,
 }
@@ -262,6 +266,23 @@ impl EtcdCaller {
         let Some(keyspace) = view.keyspace(&self.keyspace.name) else { return Ok(()) };
         let keyspace = NamedKeyspace { id: keyspace.keyspace_id, name: &keyspace.name };
         permissions.may_touch(verb, keyspace, &keys.map_or(KeyScope::Some, scope))
+    }
+
+    /// Returns the keyspace's policy if it has begun to audit reads since the last call of this method.
+    fn newly_audited<'v>(&self, view: &'v CatalogView) -> Option<&'v Policy> {
+        let keyspace = view.policies().is_any().then(|| view.keyspace(&self.keyspace.name)).flatten();
+        let policy = keyspace.and_then(|keyspace| view.policies().auditing_reads(keyspace.keyspace_id));
+        let was_audited = self.is_audited.swap(policy.is_some(), Ordering::Relaxed);
+        policy.filter(|_| !was_audited)
+    }
+
+    /// Records a stream that was already running when its keyspace began to audit reads.
+    fn audit_running(&self, action: &str) {
+        let shared = self.keyspace.server.shared();
+        let view = shared.view.load();
+        if let Some(policy) = self.newly_audited(&view) {
+            shared.audit_read(Actor::of(&self.caller, Some(self.address), &view), policy, action, None);
+        }
     }
 
     /// Fails if the user has been given another keyspace. Its streams must then end, or the client would combine the
@@ -280,11 +301,18 @@ impl kv_etcd::node::Caller for EtcdCaller {
     async fn call(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
         self.check_keyspace()?;
         let server = self.keyspace.server.for_client(Some(self.address));
+        // The call gets an event of its own.
+        self.newly_audited(&server.shared().view.load());
         server.etcd_call(&self.caller, &self.keyspace.name, call, timeout).await
     }
 
     fn check(&self, verb: Verb, keys: Option<Selection<'_>>, audit_as: Option<&str>) -> Result<(), ServiceError> {
-        let Err(error) = self.check_grants(verb, keys) else { return self.check_keyspace() };
+        let Err(error) = self.check_grants(verb, keys) else {
+            if let Some(action) = audit_as.filter(|_| verb == Verb::Read && keys.is_some()) {
+                self.audit_running(action);
+            }
+            return self.check_keyspace();
+        };
         if let Some(action) = audit_as {
             let shared = self.keyspace.server.shared();
             let actor = shared.actor(&self.caller, Some(self.address));

@@ -26,6 +26,7 @@ mod stalled_shards;
 mod local_shards;
 mod submit;
 mod execute;
+mod audit;
 mod blocking;
 mod database;
 mod large_messages;

@@ -1,6 +1,8 @@
 //! The SLOWLOG, LATENCY and MONITOR commands. A command is timed from its start in this frontend until its reply, so
 //! the time includes Raft replication.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use kv_resp::Reply;
 use kv_values::args::{Args, integer};
@@ -50,6 +52,10 @@ fn slow(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     let latest: Vec<_> = session.shared.stats.delays.lock().slow.iter().take(count).cloned().collect();
     let caller = session.client.caller();
+    let shown = latest.iter().filter(|entry| may_see_arguments(entry, &*caller));
+    for database in shown.map(|entry| entry.database).collect::<BTreeSet<_>>() {
+        caller.audit_read(database, "slowlog|get");
+    }
     Ok(Reply::array(latest.into_iter().map(|entry| {
         let words = Reply::array(visible_words(&entry, &*caller));
         let SlowLogEntry { id, at, took, address, name, .. } = entry;
@@ -59,8 +65,12 @@ fn slow(session: &Session, mut args: Args<'_>) -> Result<Reply> {
 }
 
 /// Arguments are keys and values, so only a reader of the whole keyspace sees them. Exporters need just the rest.
+fn may_see_arguments(entry: &SlowLogEntry, caller: &dyn Caller) -> bool {
+    reads_all(caller, entry.database) && caller.keyspace_id(entry.database) == entry.keyspace_id
+}
+
 fn visible_words(entry: &SlowLogEntry, caller: &dyn Caller) -> Vec<Bytes> {
-    if reads_all(caller, entry.database) && caller.keyspace_id(entry.database) == entry.keyspace_id {
+    if may_see_arguments(entry, caller) {
         return entry.words.clone();
     }
     let omitted = (entry.arguments > 0).then(|| omitted_arguments(entry.arguments));

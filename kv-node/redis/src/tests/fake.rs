@@ -319,7 +319,7 @@ impl Caller for User {
         })
     }
 
-    fn admit(&self, _: u32, job: &Job) -> Result<(), ServiceError> {
+    fn admit(&self, _: u32, job: &mut Job) -> Result<(), ServiceError> {
         if self.1.is_rate_limited.load(SeqCst) || read_keys(job).any(|key| key.ends_with(b"limited")) {
             return Err(ServiceError::quota_exceeded("a rate limit", Duration::from_secs(2)));
         }

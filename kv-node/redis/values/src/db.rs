@@ -18,10 +18,12 @@ mod scan;
 mod script_clock;
 mod scripts;
 mod strings;
+mod undeclared;
 mod watch;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_proto::ids::LeaseId;
@@ -36,6 +38,7 @@ pub use self::lookups::Lookups;
 #[cfg(test)]
 pub(crate) use self::script_clock::REAL_BASE_TIMEOUT;
 pub(crate) use self::script_clock::ScriptClock;
+pub use self::undeclared::KeyAuditor;
 use crate::args::quoted;
 use crate::errors::{CommandError, Result, WRONG_TYPE, damaged, needs_upgrade, too_many_keys};
 use crate::limits::{KEYS_ACCESSED_MAX, KEYS_CHANGED_MAX};
@@ -81,6 +84,8 @@ pub struct Context {
     pub reply_retention_ms: Option<u64>,
     /// The version that scripts see.
     pub redis_version: RedisVersion,
+    /// Receives the undeclared keys of audited jobs.
+    pub auditor: Option<Arc<dyn KeyAuditor>>,
 }
 
 /// How a write affects a key's TTL.
@@ -136,6 +141,8 @@ pub struct Db {
     /// The number of commands that have started.
     commands: u32,
     permissions: Option<Rights>,
+    /// The keys that the running job has accessed, if it is audited.
+    accessed_keys: Option<BTreeSet<Bytes>>,
     effects: Effects,
     functions: Option<functions::RegistryState>,
     /// The rows of scripts that were read from a replica that may be behind, with their versions if they exist.
@@ -161,6 +168,7 @@ impl Db {
             needs_storage: true,
             commands: 0,
             permissions: None,
+            accessed_keys: None,
             effects,
             functions: None,
             script_versions: BTreeMap::new(),
@@ -358,6 +366,7 @@ impl Db {
         }
         let index = self.load_unchecked(key)?;
         self.note_access(index);
+        self.note_key(key);
         Ok(index)
     }
 
@@ -423,7 +432,11 @@ impl Db {
 
     fn permit_write(&mut self, key: &[u8]) -> Result<()> {
         self.begin_write()?;
-        if self.may_write(key) { Ok(()) } else { Err(denied(key)) }
+        if !self.may_write(key) {
+            return Err(denied(key));
+        }
+        self.note_key(key);
+        Ok(())
     }
 }
 

@@ -30,7 +30,7 @@ pub use self::reads::{CurrentRows, evaluate_reads};
 use crate::args::short_text;
 use crate::commands::{call, find};
 use crate::db::Db;
-pub use crate::db::{Context, Lookups};
+pub use crate::db::{Context, KeyAuditor, Lookups};
 use crate::errors::{CommandError, Result, TORN, UNREADABLE, needs_upgrade};
 use crate::limits::DATA_BYTES_MAX;
 use crate::rows::{Batch, Edit, Rows, head_key};
@@ -170,6 +170,18 @@ pub fn is_fast(job: &Job) -> bool {
 #[must_use]
 pub fn only_scans(job: &Job) -> bool {
     job.watched.is_empty() && effects(job).all(|effect| effect == Effect::Scans)
+}
+
+/// Returns the keys that the commands of a job name.
+pub fn declared_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
+    job.commands.iter().filter_map(|pb::Command { words }| Some(find(words).ok()?.keys.iter(words))).flatten()
+}
+
+/// Returns whether a job may read or change the values of keys that it does not name.
+#[must_use]
+pub fn may_have_undeclared_keys(job: &Job) -> bool {
+    let mut specs = job.commands.iter().filter_map(|command| find(&command.words).ok());
+    specs.any(|spec| spec.effect == Effect::Script || matches!(spec.name, "sort" | "sort_ro"))
 }
 
 /// Returns the keys that a job is known to read, for prefetching.
@@ -375,6 +387,7 @@ fn text(fault: CommandError) -> String {
 
 fn run(db: &mut Db, job: &Job) -> JobResult {
     db.begin_job(job.rights.clone());
+    db.collect_keys(job.audit.is_some());
     let reply = match db.is_as_watched(&job.watched) {
         Err(fault) => {
             db.fail(fault);
@@ -389,6 +402,9 @@ fn run(db: &mut Db, job: &Job) -> JobResult {
     if reply.bytes() > DATA_BYTES_MAX {
         // A command can return the same large value many times.
         db.hold(reply.bytes()).unwrap_or_else(|fault| db.fail(fault));
+    }
+    if let Some(audit) = &job.audit {
+        db.report_keys(audit, declared_keys(job).chain(job.watched.iter().map(|watched| &watched.key)));
     }
     let effects = db.end_job();
     let blocks = || !job.is_transaction && self::effects(job).any(Effect::blocks);

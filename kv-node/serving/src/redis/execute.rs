@@ -23,7 +23,7 @@ use kv_raft::limits::Limit;
 use kv_raft::replica::Replica;
 use kv_redis::Frontend;
 use kv_redis::node::ShardQueueId;
-use kv_values::round::{Context, JobBatch, JobResponse, REPLY_RETENTION_MS, only_reads};
+use kv_values::round::{Context, JobBatch, JobResponse, KeyAuditor, REPLY_RETENTION_MS, only_reads};
 use kv_values::sweep::LinkedValues;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -31,6 +31,7 @@ use tokio::time::Instant;
 use self::rounds::QueuedBatch;
 use self::rows::LocalReplica;
 use self::threads::Threads;
+use super::audit::UndeclaredKeys;
 use super::database::{Database, Databases};
 use super::queues::Queues;
 use super::tasks::Tasks;
@@ -53,12 +54,14 @@ pub(super) struct Executor {
     read_threads: Threads,
     /// Weak, because the frontend owns the service that owns this executor.
     frontend: OnceLock<Weak<Frontend>>,
+    auditor: Arc<dyn KeyAuditor>,
     tasks: Tasks,
 }
 
 impl Executor {
     pub(super) fn new(server: Server, databases: Arc<Databases>, tasks: Tasks) -> Self {
         Self {
+            auditor: Arc::new(UndeclaredKeys(Arc::clone(server.shared()))),
             server,
             databases,
             job_batches: Queues::default(),
@@ -133,6 +136,7 @@ impl Executor {
             is_tenant_full: self.is_tenant_full(database),
             encryption_bytes: if database.cipher.is_some() { ENCRYPTION_OVERHEAD_BYTES } else { 0 },
             reply_retention_ms: Some(Limit::TimeoutMultipleMs.of(REPLY_RETENTION_MS)),
+            auditor: Some(Arc::clone(&self.auditor)),
             ..Context::default()
         }
     }

@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
+use kv_node_state::security::audit::actor::Actor;
 use kv_node_state::security::audit::chain::Event;
 use kv_node_state::security::audit::{Repeatable, keyed};
 use kv_proto::errors::ServiceError;
@@ -14,11 +15,12 @@ use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::redis::v1::{Job, Rights};
 use kv_proto::pb::v1::UserRange;
 use kv_values::commands::find;
-use kv_values::round::may_write;
+use kv_values::round::{declared_keys, may_have_undeclared_keys, may_write};
 use kv_values::rows::keyspace;
 use kv_values::spec::{Flag, Spec};
 
 use super::Redis;
+use super::audit::job_audit;
 use crate::serve::RequestUsage;
 
 /// Splits Redis's `NOPERM ... to access the 'KEY' key` into the text before the key, and the key. The error may come from
@@ -69,7 +71,7 @@ impl Redis {
         caller: &Caller,
         address: Option<IpAddr>,
         database: u32,
-        job: &Job,
+        job: &mut Job,
     ) -> Result<(), ServiceError> {
         let view = self.shared().view.load();
         let policy = || view.keyspace(&keyspace(database)).and_then(|own| view.policies().of(own.keyspace_id));
@@ -85,8 +87,21 @@ impl Redis {
             does: if job.is_transaction { "exec" } else { known().next().map_or("", |(spec, _)| spec.name) },
             is_write: may_write(job),
             adds: known().any(|(spec, words)| spec.needs_storage(words) && !is_left_to_leader(spec)),
-            keys: &|| known().flat_map(|(spec, words)| spec.keys.iter(words)).map(|key| &key[..]).collect(),
+            keys: &|| declared_keys(job).map(|key| &key[..]).collect(),
         };
-        self.server.account(caller, &view, policy, &used)
+        self.server.account(caller, &view, policy, &used)?;
+        if policy.audits(used.is_write) && may_have_undeclared_keys(job) {
+            job.audit = Some(job_audit(Actor::of(caller, address, &view), policy, used.does));
+        }
+        Ok(())
+    }
+
+    /// Audits a command that shows values of a database without a job. Returns whether the database audits reads.
+    pub fn audit_read(&self, caller: &Caller, address: Option<IpAddr>, database: u32, command: &str) -> bool {
+        let view = self.shared().view.load();
+        let policy = view.keyspace(&keyspace(database)).and_then(|own| view.policies().auditing_reads(own.keyspace_id));
+        let Some(policy) = policy else { return false };
+        self.shared().audit_read(Actor::of(caller, address, &view), policy, command, None);
+        true
     }
 }

@@ -127,9 +127,9 @@ impl Api {
         let until = Instant::now() + timeout;
         let ExecuteRequest { header, database, commands } = request;
         let is_maintenance = validate::header_of(&header).maintenance;
-        let job =
+        let mut job =
             Job { commands, is_transaction: true, rights: redis.permissions(caller, database)?, ..Job::default() };
-        redis.admit(caller, address, database, &job)?;
+        redis.admit(caller, address, database, &mut job)?;
         let bytes = job_bytes(&job);
         let class = if bytes > LARGE_REQUEST_BYTES { Class::RedisLarge } else { Class::RedisRequests };
         let _request_charge = self.charge(class, owner, bytes)?;

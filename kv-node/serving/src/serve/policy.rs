@@ -18,14 +18,14 @@ use kv_node_catalog::access::Principal;
 use kv_node_catalog::policies::Policy;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_node_state::security::audit::actor::Actor;
-use kv_node_state::security::audit::chain::Event;
+use kv_node_state::security::audit::chain::{ASKED, Event};
 use kv_node_state::security::audit::{Repeatable, keyed};
 use kv_node_state::security::tenants::caller_rates::LimitOwner;
 use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_node_state::security::tenants::quotas::RateDecision;
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::access::v1::{AuditLevel, Tenant};
+use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 
@@ -256,21 +256,17 @@ impl Server {
         spent: &Result<(), ServiceError>,
         used: &RequestUsage<'_>,
     ) {
-        let is_asked = match policy.audit {
-            AuditLevel::Unspecified | AuditLevel::Off => false,
-            AuditLevel::Writes => used.is_write,
-            AuditLevel::All => true,
-        };
-        if !is_asked {
+        if !policy.audits(used.is_write) {
             return;
         }
         let secrets = self.shared.keyring.secrets();
         let keys_max = if spent.is_ok() { usize::MAX } else { REFUSED_KEYS_MAX };
-        let keys = (used.keys)().into_iter().take(keys_max).map(|key| keyed(secrets.first(), key)).collect();
-        let tenant_id = policy.tenant.as_ref().map(|tenant| tenant.tenant_id);
-        let actor = Actor::of(caller, used.address, view).in_keyspace_of(tenant_id);
-        let outcome = spent.as_ref().map_or_else(ToString::to_string, |()| "asked".to_owned());
-        let event = Event { keyspace: policy.keyspace.clone(), keys, ..actor.event(used.does, outcome) };
+        let named = (used.keys)();
+        let keys = named.iter().take(keys_max).map(|key| keyed(secrets.first(), key)).collect();
+        let on = if named.len() > keys_max { format!("{keys_max} of {} keys", named.len()) } else { String::new() };
+        let actor = Actor::of(caller, used.address, view).in_keyspace_of(policy);
+        let outcome = spent.as_ref().map_or_else(ToString::to_string, |()| ASKED.to_owned());
+        let event = Event { on, keyspace: policy.keyspace.clone(), keys, ..actor.event(used.does, outcome) };
         match spent {
             Ok(()) => self.shared.audit.record(actor.trail, event),
             Err(_) => self.shared.audit.summarize(actor.trail, Repeatable::OverLimit, event),

@@ -201,6 +201,7 @@ fn begin(
         feeds: Arc::clone(feeds),
         caller: caller.clone(),
         address,
+        is_audited: AtomicBool::new(false),
         // A watch without keys has an empty position.
         needs_marker: AtomicBool::new(header.hops == 0 && !from.is_empty()),
         header,

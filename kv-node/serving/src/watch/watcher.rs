@@ -18,11 +18,12 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use kv_memory::{Charge, Class, Owner};
 use kv_node_base::refusals::not_ready;
 use kv_node_base::time::now_ms;
-use kv_node_catalog::ShardInfo;
+use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_node_state::errors;
 use kv_node_state::router::{Space, no_leader};
 use kv_node_state::security::access::caller::{Caller, KeyScope, NamedKeyspace};
 use kv_node_state::security::access::denial::AccessError;
+use kv_node_state::security::audit::actor::Actor;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::key_range::KeyRange;
@@ -106,6 +107,8 @@ pub(super) struct Watcher {
     pub(super) caller: Caller,
     /// The client's address, for the audit log.
     pub(super) address: Option<IpAddr>,
+    /// Whether the audit log has this watch. Cleared while the keyspace does not audit reads.
+    pub(super) is_audited: AtomicBool,
     pub(super) header: RequestHeader,
     pub(super) space: Space,
     /// The keyspace's generation when the watch began.
@@ -153,7 +156,7 @@ pub(super) fn begin(space: &Space, selector: &KeySelector, slots: Option<Slots>,
 }
 
 impl Watcher {
-    /// Checks that the keyspace still exists and that the caller may read the watched keys.
+    /// Checks that the keyspace still exists and that the caller may read the watched keys, and audits that.
     pub(super) fn check(&self) -> Result<(), Explained> {
         let view = self.feeds.shared.view.load();
         let permissions = self.feeds.shared.authenticate(&self.caller, &view).map_err(|error| self.deny(error))?;
@@ -172,9 +175,22 @@ impl Watcher {
         permissions
             .may_touch(Verb::Read, NamedKeyspace { id: space.id.0, name }, &reach)
             .map_err(|error| self.deny(error))?;
+        self.audit(&view);
         // A node that forwards a watch ends it by its own catalog.
         let keyspace = keyspace.filter(|_| self.header.hops == 0);
         keyspace.map_or(Ok(()), |keyspace| marker::check_generation(self.generation, keyspace))
+    }
+
+    /// Records a client's watch when it starts, or when its keyspace begins to audit reads.
+    fn audit(&self, view: &CatalogView) {
+        let is_of_client = self.header.hops == 0 && self.caller != Caller::Node;
+        let policy = view.policies().auditing_reads(self.space.id.0).filter(|_| is_of_client);
+        if !self.is_audited.swap(policy.is_some(), Ordering::Relaxed)
+            && let Some(policy) = policy
+        {
+            let key = if let KeySelector::Key(key) = &self.selector { Some(&key[..]) } else { None };
+            self.feeds.shared.audit_read(Actor::of(&self.caller, self.address, view), policy, "watch", key);
+        }
     }
 
     /// Audits the denial of this watch, and returns the error that ends it.

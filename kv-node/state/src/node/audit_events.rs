@@ -1,17 +1,18 @@
-//! Records denials and logins in the audit log, in the same form for every port.
+//! Records denials, logins and streams of values in the audit log, in the same form for every port.
 //!
 //! Not here: audited reads and writes (kv-node-serving, `serve::policy`); administrative changes (kv-node-admin).
 
 use std::net::IpAddr;
 
 use kv_node_catalog::access::Principal;
+use kv_node_catalog::policies::Policy;
 use kv_proto::errors::ServiceError;
 
 use super::shared::NodeShared;
 use crate::security::access::caller::Caller;
 use crate::security::access::denial::AccessError;
 use crate::security::audit::actor::Actor;
-use crate::security::audit::chain::Event;
+use crate::security::audit::chain::{ASKED, Event};
 use crate::security::audit::{Repeatable, keyed};
 
 const LOGIN: &str = "Login";
@@ -43,6 +44,14 @@ impl NodeShared {
         };
         let event = Event { keyspace: keyspace.to_owned(), keys, ..actor.event(does, error.to_string()) };
         self.audit.summarize(actor.trail, Repeatable::Denial, event);
+    }
+
+    /// Records a read that counts toward no limit, such as a watch, in a keyspace that audits reads.
+    pub fn audit_read(&self, actor: Actor, policy: &Policy, does: &str, key: Option<&[u8]>) {
+        let actor = actor.in_keyspace_of(policy);
+        let keys = key.into_iter().map(|key| keyed(self.keyring.secrets().first(), key)).collect();
+        let event = Event { keyspace: policy.keyspace.clone(), keys, ..actor.event(does, ASKED.to_owned()) };
+        self.audit.record(actor.trail, event);
     }
 
     /// Records a login with a password.

@@ -166,7 +166,7 @@ impl Caller for Administrator {
         Ok(None)
     }
 
-    fn admit(&self, _: u32, _: &Job) -> Result<(), ServiceError> {
+    fn admit(&self, _: u32, _: &mut Job) -> Result<(), ServiceError> {
         Ok(())
     }
 

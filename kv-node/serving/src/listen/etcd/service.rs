@@ -119,7 +119,13 @@ impl EtcdService {
         let store = self.stores.of(&caller);
         let stream = if method.may_block() { shared.count_connection(&caller)? } else { None };
         let address = peer.address.ip();
-        let caller = Arc::new(EtcdCaller { keyspace: Arc::clone(&store.keyspace), caller, address, _stream: stream });
+        let caller = Arc::new(EtcdCaller {
+            keyspace: Arc::clone(&store.keyspace),
+            caller,
+            address,
+            is_audited: true.into(),
+            _stream: stream,
+        });
         let timeout = match grpc_timeout(request.headers().get("grpc-timeout").map(|value| value.as_bytes())) {
             // Go's client would repeat a wait that ends before its deadline.
             GrpcTimeout::Given(given) if method.may_block() => Some(given),

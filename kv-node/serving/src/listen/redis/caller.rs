@@ -120,6 +120,10 @@ impl node::Caller for ConnectionCaller {
         self.redis.audit_denial(&self.caller, Some(self.peer.address.ip()), database, command, error);
     }
 
+    fn audit_read(&self, database: u32, command: &str) -> bool {
+        self.redis.audit_read(&self.caller, Some(self.peer.address.ip()), database, command)
+    }
+
     fn identity(&self) -> Result<node::Identity, ServiceError> {
         let permissions = self.current_permissions()?;
         let (user, user_id, roles) = match &permissions {
@@ -143,7 +147,7 @@ impl node::Caller for ConnectionCaller {
         (!is_erased).then_some(found.keyspace_id)
     }
 
-    fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError> {
+    fn admit(&self, database: u32, job: &mut Job) -> Result<(), ServiceError> {
         self.redis.admit(self.admitted()?, Some(self.peer.address.ip()), database, job)
     }
 

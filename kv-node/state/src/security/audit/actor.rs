@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use kv_node_base::time::now_ms;
 use kv_node_catalog::CatalogView;
 use kv_node_catalog::access::Principal;
+use kv_node_catalog::policies::Policy;
 use kv_proto::pb::access::v1::Verb;
 
 use super::chain::Event;
@@ -54,7 +55,8 @@ impl Actor {
 
     /// Attributes an authorized request to the tenant of its keyspace, unless the caller has a tenant of its own.
     #[must_use]
-    pub fn in_keyspace_of(self, tenant_id: Option<u64>) -> Self {
+    pub fn in_keyspace_of(self, policy: &Policy) -> Self {
+        let tenant_id = policy.tenant.as_ref().map(|tenant| tenant.tenant_id);
         match self.trail {
             Trail::Users | Trail::Anonymous => Self { trail: tenant_id.map_or(Trail::Users, Trail::Tenant), ..self },
             Trail::Tenant(_) | Trail::Cluster | Trail::Checkpoints => self,

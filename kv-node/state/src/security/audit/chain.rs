@@ -40,6 +40,9 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
+/// The outcome of an event that is recorded before its request runs.
+pub const ASKED: &str = "asked";
+
 /// Longer fields are truncated, so that a client cannot fill the log with a long name.
 const TEXT_BYTES_MAX: usize = 1024;
 

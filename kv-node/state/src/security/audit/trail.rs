@@ -55,7 +55,8 @@ impl Trail {
     }
 
     /// The inverse of [`Self::name`].
-    pub(super) fn named(name: &str) -> Option<Self> {
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
         let tenant = name.strip_prefix("tenant-").and_then(|id| id.parse().ok()).map(Self::Tenant);
         let mut trails = [Self::Checkpoints, Self::Cluster, Self::Users, Self::Anonymous].into_iter().chain(tenant);
         trails.find(|trail| trail.name() == name)
