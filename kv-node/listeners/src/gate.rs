@@ -18,6 +18,7 @@ use kv_node_state::security::access::credentials::{self, ExternalProof, UserCred
 use kv_node_state::security::access::jwt::is_jwt;
 use kv_node_state::security::access::methods::{AccessRule, access_rule, word};
 use kv_node_state::security::access::permission_guard::PermissionGuard;
+use kv_node_state::security::audit::actor::Actor;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::{GetCallerRequest, SecurityMode};
 use kv_proto::rpc::Rpc as _;
@@ -28,8 +29,9 @@ pub(super) fn admit(shared: &NodeShared, request: &mut Request) -> Result<(), St
     match authorize(shared, request) {
         Ok((caller, guard)) => {
             request.extensions_mut().insert(caller);
-            if let Some(guard) = guard {
+            if let Some((guard, actor)) = guard {
                 request.extensions_mut().insert(guard);
+                request.extensions_mut().insert(actor);
             }
             Ok(())
         }
@@ -93,7 +95,10 @@ pub(super) fn is_authenticated(shared: &NodeShared, request: &Request) -> bool {
     authorize(shared, request).is_ok_and(|(caller, _)| caller.permissions(shared.view.load().access(), now_ms).is_ok())
 }
 
-fn authorize(shared: &NodeShared, request: &Request) -> Result<(Caller, Option<PermissionGuard>), ServiceError> {
+fn authorize(
+    shared: &NodeShared,
+    request: &Request,
+) -> Result<(Caller, Option<(PermissionGuard, Actor)>), ServiceError> {
     let peer = request.extensions().get::<Peer>();
     let path = request.uri().path();
     let access_rule = access_rule(path);
@@ -124,7 +129,8 @@ fn authorize(shared: &NodeShared, request: &Request) -> Result<(Caller, Option<P
             permissions.may(verb, &denial)?;
             // An external identity stays valid for as long as its issuer says, whatever the catalog holds by then.
             let user_id = principal.user.user_id;
-            Ok((caller, access.user(user_id).map(|_| PermissionGuard { user_id, verb })))
+            let actor = Actor::of_user(principal, Peer::ip(peer), &view);
+            Ok((caller, access.user(user_id).map(|_| (PermissionGuard { user_id, verb }, actor))))
         }
         (None, CallerPermissions::Bound(_)) => Err(denied("make this call")),
     }

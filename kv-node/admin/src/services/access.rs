@@ -27,7 +27,6 @@ use kv_node_state::security::access::credentials::{
     is_password_hash,
 };
 use kv_node_state::security::access::denial::AccessError;
-use kv_node_state::security::audit::chain::Event;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::KeyspaceId;
 use kv_proto::limits::USER_NAME_BYTES_MAX;
@@ -100,13 +99,7 @@ impl AccessApi {
 
     /// Audits a call that discloses a secret without changing the catalog.
     async fn record<M: Sync>(&self, request: &Request<M>, does: &str, on: String) {
-        let shared = self.admin.shared();
-        let who = request.extensions().get::<Caller>().cloned().unwrap_or_default().name(shared.view.load().access());
-        let from = Peer::origin(request.extensions().get());
-        let does = does.to_owned();
-        let outcome = "ok".to_owned();
-        let event = Event { time_ms: now_ms(), who, from, does, on, outcome, ..Event::default() };
-        shared.audit.record_durably(event).await;
+        self.admin.shared().audit.record_durably(self.admin.call_event(request.extensions(), does, on)).await;
     }
 
     async fn log_in(&self, user: &str, password: String, peer: Option<&Peer>) -> Result<LoginResponse, ServiceError> {
@@ -259,7 +252,7 @@ impl AccessService for AccessApi {
         let (level, _) = self.admin.shared().view.load().feature_levels();
         let checked = access::check_etcd_keyspace_level(level, request.get_ref().etcd_keyspace());
         self.admin.audit_refusal(&request, checked).await?;
-        let hashed = self.hashed(request.get_ref().clone()).await?;
+        let hashed = self.admin.audit_refusal(&request, self.hashed(request.get_ref().clone()).await).await?;
         let decide = |records: &Records, message: &SaveUserRequest| {
             let (change, user) = access::save_user(records, message)?;
             Ok((change, SaveUserResponse { user: Some(public(user)), ..Default::default() }))

@@ -11,6 +11,7 @@ mod first_use;
 mod at_leader;
 mod gather;
 mod audit;
+mod audit_calls;
 mod audit_gaps;
 mod security;
 mod placement;
@@ -251,7 +252,8 @@ impl AdminService for AdminApi {
     }
 
     async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<Response<RemoveNodeResponse>, Status> {
-        let responders = self.responders_for_removal(request.get_ref(), until(&request)).await?;
+        let responders = self.responders_for_removal(request.get_ref(), until(&request)).await;
+        let responders = self.audit_refusal(&request, responders).await?;
         let decide = |records: &Records, message: &RemoveNodeRequest| {
             let (change, node) = nodes::remove(records, message.node_id, &message.force, &responders)?;
             Ok((change, RemoveNodeResponse { node: Some(node), ..Default::default() }))
@@ -401,7 +403,10 @@ impl AdminService for AdminApi {
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderResponse>, Status> {
         refuse_dry(&request)?;
-        let transferred = self.transfer(request.get_ref(), until(&request)).await;
+        let until = until(&request);
+        let audited = self.begin_change(self.change_event(&request)).await?;
+        let transferred = self.transfer(request.get_ref(), until).await;
+        audited.finish(transferred.as_ref().err()).await;
         let leader_node_id = transferred.map_err(|error| self.explained(error))?;
         Ok(Response::new(TransferLeaderResponse { leader_node_id }))
     }

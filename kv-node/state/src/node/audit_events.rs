@@ -1,9 +1,11 @@
-//! Records denials, logins and streams of values in the audit log, in the same form for every port.
+//! Records denials, logins, streams of values and the intents of changes in the audit log, in the same form for every port.
 //!
-//! Not here: audited reads and writes (kv-node-serving, `serve::policy`); administrative changes (kv-node-admin).
+//! Not here: audited reads and writes (kv-node-serving, `serve::policy`); the fields of changes (kv-node-admin).
 
 use std::net::IpAddr;
+use std::time::Duration;
 
+use kv_node_base::refusals::not_ready;
 use kv_node_catalog::access::Principal;
 use kv_node_catalog::policies::Policy;
 use kv_proto::errors::ServiceError;
@@ -13,15 +15,34 @@ use crate::security::access::caller::Caller;
 use crate::security::access::denial::AccessError;
 use crate::security::audit::actor::Actor;
 use crate::security::audit::chain::{ASKED, Event};
+use crate::security::audit::change::AuditedChange;
 use crate::security::audit::{Repeatable, keyed};
 
 const LOGIN: &str = "Login";
+
+/// The pause before a client repeats a change that this node could not record.
+const UNRECORDED_BACKOFF: Duration = Duration::from_millis(500);
 
 impl NodeShared {
     /// Identifies a client for the audit log.
     #[must_use]
     pub fn actor(&self, caller: &Caller, address: Option<IpAddr>) -> Actor {
         Actor::of(caller, address, &self.view.load())
+    }
+
+    /// Records the intent of an administrative change, which may start once this has succeeded. Without required
+    /// authentication it succeeds even if the disk fails, because the catalog leader then cannot tell a forwarded change
+    /// from a client's, and its disk would block the changes of all nodes.
+    pub async fn begin_change(&self, event: Event) -> Result<AuditedChange, ServiceError> {
+        let (change, is_written) = self.audit.begin_change(event).await;
+        if is_written || !self.view.load().access().is_required() {
+            return Ok(change);
+        }
+        let why = format!(
+            "node {} cannot write its audit log, so nothing was changed: use another node, or repair its disk",
+            self.node()
+        );
+        Err(not_ready(why, UNRECORDED_BACKOFF))
     }
 
     /// Records the denial of an action that concerns no keyspace.

@@ -6,13 +6,14 @@
 //!
 //! Invariants:
 //! - data requests never wait for the log; the next line counts the events that were dropped;
-//! - an administrative change is acknowledged only after its line is on disk;
+//! - an administrative change has a line on disk before it starts, and another before it is acknowledged;
 //! - the events of one trail displace none of another, in memory or on disk;
 //! - lines contain no keys or values, only HMACs of keys.
 //!
 //! Not here: the line format (`chain`); the files (`files`); queries (`services::admin::audit`).
 
 pub mod actor;
+pub mod change;
 pub mod verify;
 pub mod copies;
 mod writer;
@@ -60,12 +61,17 @@ impl Shared {
         }
     }
 
-    /// Waits until all queued events are on disk, or counted as lost.
-    async fn written(&self) {
+    /// Changes the inbox, and waits until all its events are on disk or counted as lost. Returns whether those of the
+    /// cluster's trail are on disk.
+    async fn write(&self, prepare: impl FnOnce(&mut Inbox)) -> bool {
         let (done, written) = oneshot::channel();
-        self.inbox.lock().waiters.push(done);
+        {
+            let mut inbox = self.inbox.lock();
+            prepare(&mut inbox);
+            inbox.waiters.push(done);
+        }
         self.wake_writer();
-        let _ = written.await;
+        written.await.unwrap_or(false)
     }
 }
 
@@ -92,11 +98,11 @@ impl Audit {
         shared.wake_writer();
     }
 
-    /// Records an administrative event. It is on disk when this returns, or counted as lost if the disk has failed.
-    pub async fn record_durably(&self, event: Event) {
-        let Some(shared) = &self.0 else { return };
-        shared.inbox.lock().queues.entry(Trail::Cluster).or_default().push(event.truncated());
-        shared.written().await;
+    /// Records an administrative event, and waits for the disk. Returns `false` if the event is only counted as lost.
+    pub async fn record_durably(&self, event: Event) -> bool {
+        let Some(shared) = &self.0 else { return true };
+        let event = event.truncated();
+        shared.write(|inbox| inbox.queues.entry(Trail::Cluster).or_default().push(event)).await
     }
 
     /// Queues an event whose repeats within a minute are only counted.
@@ -112,8 +118,7 @@ impl Audit {
     /// Writes all that is only in memory: queued events, the counts of repeats, and checkpoints.
     pub async fn flush(&self) {
         let Some(shared) = &self.0 else { return };
-        shared.inbox.lock().flushes = true;
-        shared.written().await;
+        shared.write(|inbox| inbox.flushes = true).await;
     }
 
     /// Sets the number of tenants, which determines the size limit of each tenant's trail.

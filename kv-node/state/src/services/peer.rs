@@ -44,6 +44,8 @@ use crate::node::status::status_since;
 use crate::node::{NodeShared, audit_handover, responders, tenants};
 use crate::security::access::caller::{Caller, unknown};
 use crate::security::access::credentials::JoinToken;
+use crate::security::audit::chain::Event;
+use crate::security::audit::change::AuditedChange;
 use crate::security::audit::trail::Trail;
 use crate::security::keys::store::KeyStoreError;
 
@@ -155,8 +157,10 @@ impl PeerApi {
             until: Instant::now() + STEP_TIMEOUT,
             is_dry: false,
         };
-        let (mut response, version) =
-            self.shared.editor.run_at_leader(&self.shared.view, limits, decide, send_on).await?;
+        let audited = self.audit_join(asked, sends_secret).await?;
+        let joined = self.shared.editor.run_at_leader(&self.shared.view, limits, decide, send_on).await;
+        audited.finish(joined.as_ref().err()).await;
+        let (mut response, version) = joined?;
         if sends_secret {
             let secrets = self.shared.keyring.secrets();
             response.cluster_secret = secrets.iter().map(|secret| secret.reveal() + "\n").collect();
@@ -165,6 +169,23 @@ impl PeerApi {
             log::info!(node = response.node_id, address = request.address, "node is a member");
         }
         Ok(response)
+    }
+
+    /// Records the intent of a join that adds a node or discloses the cluster secret, on the node that was contacted.
+    async fn audit_join(
+        &self,
+        asked: &Request<JoinRequest>,
+        sends_secret: bool,
+    ) -> Result<AuditedChange, ServiceError> {
+        let request = asked.get_ref();
+        let caller: &Caller = asked.extensions().get().unwrap_or(&Caller::Anonymous);
+        let is_member = self.shared.view.load().members().any(|node| node.instance_id == request.instance_id);
+        if (request.hops > 0 && *caller == Caller::Node) || (is_member && !sends_secret) {
+            return Ok(AuditedChange::default());
+        }
+        let on = format!("address={:?} join_token={}", request.address, !request.token.is_empty());
+        let actor = self.shared.actor(caller, Peer::ip(asked.extensions().get()));
+        self.shared.begin_change(Event { on, ..actor.event("Join", String::new()) }).await
     }
 
     /// Rejects a join that would replace a live node, which suggests that two nodes were given one address. A replaced

@@ -35,6 +35,7 @@ struct AuditLine {
     outcome: String,
     again: u64,
     lost: u64,
+    change_id: String,
 }
 
 impl AuditLine {
@@ -47,6 +48,7 @@ impl AuditLine {
         html! {
             @match self.outcome.as_str() {
                 "ok" => { (state(Tone::Good, "ok")) }
+                "asked" if !self.change_id.is_empty() => { (state(Tone::Warn, "outcome unknown")) }
                 // Reads and writes of keys are logged before they run.
                 "asked" => { (state(Tone::Calm, "allowed")) }
                 error => { (state(Tone::Bad, "error")) " " span.dim { (field(error)) } }

@@ -73,8 +73,11 @@ impl AccessApi {
         let current = self.store_backup_keys()?;
         keys.retain(|key| key.tenant_id == OWNER && key.key_id != current);
         let ids: Vec<String> = keys.iter().map(|key| format!("{:08x}", key.key_id)).collect();
-        self.keep(keys).await?;
-        self.record(request, "ImportTenantKeys", format!("backup_keys={}", ids.join(","))).await;
-        Ok(())
+        let event =
+            self.admin.call_event(request.extensions(), "ImportTenantKeys", format!("backup_keys={}", ids.join(",")));
+        let audited = self.admin.shared().begin_change(event).await?;
+        let kept = self.keep(keys).await;
+        audited.finish(kept.as_ref().err()).await;
+        kept
     }
 }

@@ -13,8 +13,7 @@ use kv_node_base::refusals::refused;
 use kv_node_catalog::Records;
 use kv_node_planner::edits::tenants;
 use kv_node_state::cluster::peers::Peers;
-use kv_node_state::connections::limits::Peer;
-use kv_node_state::security::access::caller::Caller;
+use kv_node_state::security::access::permission_guard::PermissionGuard;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::access::v1::{
@@ -63,8 +62,9 @@ impl AccessApi {
         if is_new {
             self.admin.audit_refusal(&request, self.check_secrets()).await?;
         }
-        let caller = request.extensions().get().cloned();
-        let peer = request.extensions().get().cloned();
+        // The first key belongs to the creation, so it needs no further permission.
+        let mut of_caller = request.extensions().clone();
+        of_caller.remove::<PermissionGuard>();
         let decide = |records: &Records, message: &SaveTenantRequest| {
             let (change, tenant) = tenants::save(records, message)?;
             let has_kept_keys = message.create && !tenant.key_ids.is_empty();
@@ -73,17 +73,13 @@ impl AccessApi {
         let mut saved = self.propagate(request, decide).await?;
         // If the request was forwarded, the leader has already created the key.
         if is_new && saved.get_ref().tenant.as_ref().is_some_and(|tenant| tenant.key_ids.is_empty()) {
-            let of_caller = |extensions: &mut tonic::Extensions| {
-                extensions.insert::<Caller>(caller.clone().unwrap_or_default());
-                peer.clone().map(|peer| extensions.insert::<Peer>(peer));
-            };
             let mut rotate = Request::new(RotateTenantKeyRequest { name: name.clone(), ..Default::default() });
-            of_caller(rotate.extensions_mut());
+            rotate.extensions_mut().clone_from(&of_caller);
             match self.rotated(rotate).await {
                 Ok(rotated) => saved.get_mut().tenant = rotated.into_inner().tenant,
                 Err(refused) => {
                     let mut delete = Request::new(DeleteTenantRequest { name });
-                    of_caller(delete.extensions_mut());
+                    *delete.extensions_mut() = of_caller;
                     self.deleted(delete).await?;
                     return Err(refused);
                 }

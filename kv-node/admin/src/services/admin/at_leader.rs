@@ -13,11 +13,9 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use kv_node_base::log;
 use kv_node_base::refusals::refused;
-use kv_node_base::time::now_ms;
 use kv_node_catalog::{Change, Records};
 use kv_node_state::cluster::editor::{EditOptions, ForwardError};
 use kv_node_state::cluster::peers::timed;
-use kv_node_state::connections::limits::Peer;
 use kv_node_state::security::access::caller::Caller;
 use kv_node_state::security::access::permission_guard::PermissionGuard;
 use kv_node_state::security::audit::chain::Event;
@@ -31,7 +29,7 @@ use kv_proto::limits::HOPS_MAX;
 use kv_proto::rpc::Rpc;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Extensions, Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::subjects::AuditSubject;
 use super::{AdminApi, RETRY_DELAY};
@@ -103,12 +101,6 @@ impl<M: Rpc, D: Decide<M>> Edit for TypedEdit<M, D> {
     fn decide(&self, records: &Records) -> Result<(Change, Bytes), ServiceError> {
         (self.decide)(records, &self.message).map(|(change, response)| (change, encode(&response)))
     }
-}
-
-/// What the audit log records about a request.
-struct AuditedCall {
-    method: &'static str,
-    fields: String,
 }
 
 /// The metadata that accompanies an administrative request from node to node.
@@ -201,11 +193,11 @@ impl AdminApi {
         request: Request<M>,
         decide: impl Decide<M>,
     ) -> Result<Response<M::Response>, Status> {
+        let event = self.change_event(&request);
         let (metadata, extensions, message) = request.into_parts();
-        let call = self.audited_call(&message);
         let request = Request::from_parts(metadata, extensions, ());
         let (metadata, response, extensions) =
-            self.commit(request, &TypedEdit { message, decide }, call).await?.into_parts();
+            self.commit(request, &TypedEdit { message, decide }, event).await?.into_parts();
         let response = decode(response).map_err(|status| outcome_unknown(&status))?;
         Ok(Response::from_parts(metadata, response, extensions))
     }
@@ -214,13 +206,13 @@ impl AdminApi {
         &self,
         request: Request<()>,
         edit: &dyn Edit,
-        call: AuditedCall,
+        event: Option<Event>,
     ) -> Result<Response<Bytes>, Status> {
         refuse_dry(&request)?;
         let context = ForwardContext::of(&request)?;
+        let audited = self.begin_change(event).await?;
         let made = self.decided(edit, context).await;
-        let outcome = made.as_ref().map_or_else(ToString::to_string, |_| "ok".to_owned());
-        self.audit_change(request.extensions(), call, outcome).await;
+        audited.finish(made.as_ref().err()).await;
         let (answer, version) = made.map_err(|error| self.explained(error))?;
         let response = self.await_visible(Response::new(answer), version, context.until).await;
         if context.hops == 0 {
@@ -236,38 +228,13 @@ impl AdminApi {
         request: &Request<M>,
         checked: Result<T, ServiceError>,
     ) -> Result<T, ServiceError> {
-        let Some(outcome) = checked.as_ref().err().map(ToString::to_string) else { return checked };
-        if !request.metadata().contains_key(DRY_RUN) {
-            self.audit_outcome(request, outcome).await;
+        if let Some(outcome) = checked.as_ref().err().map(ToString::to_string)
+            && !request.metadata().contains_key(DRY_RUN)
+            && let Some(event) = self.change_event(request)
+        {
+            self.shared.audit.record_durably(Event { outcome, ..event }).await;
         }
         checked
-    }
-
-    /// Audits a request that does not reach the catalog leader.
-    pub(super) async fn audit_outcome<M: AuditSubject + Sync>(&self, request: &Request<M>, outcome: String) {
-        self.audit_change(request.extensions(), self.audited_call(request.get_ref()), outcome).await;
-    }
-
-    fn audited_call<M: AuditSubject>(&self, message: &M) -> AuditedCall {
-        AuditedCall { method: M::CALL, fields: message.about(self.shared.encryption.is_enabled()) }
-    }
-
-    async fn audit_change(&self, extensions: &Extensions, call: AuditedCall, outcome: String) {
-        let caller = extensions.get::<Caller>().cloned().unwrap_or_default();
-        // The node that the client contacted audits the change, not the node that it was forwarded to.
-        if caller == Caller::Node {
-            return;
-        }
-        let event = Event {
-            time_ms: now_ms(),
-            who: caller.name(self.shared.view.load().access()),
-            from: Peer::origin(extensions.get()),
-            does: call.method.to_owned(),
-            on: call.fields,
-            outcome,
-            ..Event::default()
-        };
-        self.shared.audit.record_durably(event).await;
     }
 
     /// Returns the catalog leader's response, and a catalog version that includes the change.

@@ -13,6 +13,7 @@ use kv_node_state::cluster::peers::timed;
 use kv_node_state::node::audit_handover;
 use kv_node_state::security::access::caller::Caller;
 use kv_node_state::security::audit::chain::{Event, Line};
+use kv_node_state::security::audit::change::OpenIntents;
 use kv_node_state::security::audit::copies::StoredLogs;
 use kv_node_state::security::audit::keyed;
 use kv_node_state::security::audit::trail::Trail;
@@ -132,11 +133,11 @@ impl AdminApi {
         read(move || {
             let secrets = secrets.iter().map(Some).chain([None]);
             let keys: Vec<String> = secrets.map(|secret| keyed(secret, &request.key)).collect();
+            let is_too_late = |event: &Event| request.until_ms != 0 && event.time_ms >= request.until_ms;
             let is_asked = |event: &Event| {
                 let texts = [&event.who, &event.does, &event.on, &event.from, &event.outcome, &event.keyspace];
                 event.mark().is_none()
                     && event.time_ms >= request.since_ms
-                    && (request.until_ms == 0 || event.time_ms < request.until_ms)
                     && (request.keyspace.is_empty()
                         || event.keyspace == request.keyspace
                         || changes_keyspace(event, &request.keyspace))
@@ -148,14 +149,22 @@ impl AdminApi {
             for reader in copies.iter().map(|copy| copy.node_id).chain([node_id]).map(|node| logs.reader(node)) {
                 let listing = reader.list();
                 let trails = listing.trails().into_iter().filter(|trail| *trail != Trail::Checkpoints);
+                let mut intents = OpenIntents::default();
                 for text in trails.flat_map(|trail| listing.lines(trail)) {
-                    match Line::read(&text) {
-                        Some((line, _)) if is_asked(&line.event) => newest.add(LineOrder::of(&line), text),
-                        Some(_) => {}
+                    let settled = match Line::read(&text) {
+                        // A later result must not hide an intent of the queried period.
+                        Some((line, _)) if is_too_late(&line.event) => None,
+                        Some((line, _)) => {
+                            intents.next_line(&line.event, is_asked(&line.event).then(|| (LineOrder::of(&line), text)))
+                        }
                         // Include modified lines too. Verification identifies them.
-                        None => newest.add(claimed_order(&text), text),
+                        None => Some((claimed_order(&text), text)),
+                    };
+                    if let Some((order, text)) = settled {
+                        newest.add(order, text);
                     }
                 }
+                intents.into_lines().for_each(|(order, text)| newest.add(order, text));
             }
             QueryAuditResponse { lines: newest.into_lines(), copies, ..Default::default() }
         })

@@ -120,9 +120,9 @@ impl DiskService for AdminApi {
 
     async fn compact(&self, request: Request<CompactRequest>) -> RpcResult<CompactResponse> {
         refuse_dry(&request)?;
+        let audited = self.begin_change(self.change_event(&request)).await?;
         let started = self.start_compaction(request.get_ref()).await;
-        let outcome = started.as_ref().map_or_else(ToString::to_string, |_| "ok".to_owned());
-        self.audit_outcome(&request, outcome).await;
+        audited.finish(started.as_ref().err()).await;
         Ok(Response::new(started?))
     }
 

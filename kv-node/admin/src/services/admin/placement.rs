@@ -31,6 +31,7 @@ impl AdminApi {
     pub(super) async fn split(&self, mut request: Request<SplitShardRequest>) -> RpcResult<SplitShardResponse> {
         if request.get_ref().at.is_empty() {
             let found = self.middle(ShardId(request.get_ref().shard_id), until(&request)).await;
+            let found = self.audit_refusal(&request, found).await;
             request.get_mut().at = found.map_err(|error| self.explained(error))?;
         }
         let decide = |records: &Records, message: &SplitShardRequest| {

@@ -33,6 +33,9 @@ pub struct Event {
     /// Number of repeats since this event was last logged.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub again: u64,
+    /// A random id that the two lines of an administrative change share.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub change_id: String,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
@@ -45,6 +48,9 @@ pub const ASKED: &str = "asked";
 
 /// Longer fields are truncated, so that a client cannot fill the log with a long name.
 const TEXT_BYTES_MAX: usize = 1024;
+
+/// The limit for the object of an action, which only administrators determine. It has room for hundreds of grants.
+const OBJECT_BYTES_MAX: usize = 16 << 10;
 
 /// The approximate size of the field names, numbers and hashes of a line.
 const LINE_OVERHEAD_BYTES: u64 = 256;
@@ -70,20 +76,19 @@ impl Event {
         Self { time_ms, who: "node".into(), does: MARK.into(), on, outcome: "ok".into(), ..Self::default() }
     }
 
-    /// Truncates the text fields to their maximum size.
+    /// Truncates the text fields to their maximum size, and marks those that were longer.
     #[must_use]
     pub fn truncated(mut self) -> Self {
-        for text in [&mut self.who, &mut self.from, &mut self.does, &mut self.on, &mut self.outcome] {
-            let end = (0..=TEXT_BYTES_MAX.min(text.len())).rev().find(|at| text.is_char_boundary(*at));
-            text.truncate(end.unwrap_or_default());
-            text.shrink_to(TEXT_BYTES_MAX);
+        for text in [&mut self.who, &mut self.from, &mut self.does, &mut self.keyspace, &mut self.outcome] {
+            truncate(text, TEXT_BYTES_MAX);
         }
+        truncate(&mut self.on, OBJECT_BYTES_MAX);
         self
     }
 
     /// Estimates the size of the event's line.
     pub(super) fn line_bytes(&self) -> u64 {
-        let texts = [&self.who, &self.from, &self.does, &self.on, &self.keyspace, &self.outcome];
+        let texts = [&self.who, &self.from, &self.does, &self.on, &self.keyspace, &self.outcome, &self.change_id];
         LINE_OVERHEAD_BYTES + texts.into_iter().chain(&self.keys).map(|text| text.len() as u64).sum::<u64>()
     }
 
@@ -139,6 +144,17 @@ impl Line {
         }
         Some((serde_json::from_str(&format!("{body}}}")).ok()?, found.to_owned()))
     }
+}
+
+/// Shortens a text to at most `bytes_max`, and ends it with its original size.
+fn truncate(text: &mut String, bytes_max: usize) {
+    if text.len() > bytes_max {
+        let mark = format!("... [truncated from {} bytes]", text.len());
+        let end = (0..=bytes_max.saturating_sub(mark.len())).rev().find(|at| text.is_char_boundary(*at));
+        text.truncate(end.unwrap_or_default());
+        text.push_str(&mark);
+    }
+    text.shrink_to(bytes_max);
 }
 
 fn hash(body: &str) -> String {
@@ -221,6 +237,15 @@ mod tests {
             lines[2] = line.text().0;
         };
         assert!(with(&forged).contains("line 3 does not match the hash recorded in line 4"));
+    }
+
+    #[test]
+    fn a_truncated_field_is_marked_once() {
+        let event = Event { who: "é".repeat(600), on: "x".repeat(OBJECT_BYTES_MAX), ..Event::default() };
+        let short = event.clone().truncated();
+        assert!(short.who.len() <= TEXT_BYTES_MAX && short.who.ends_with("é... [truncated from 1200 bytes]"));
+        assert_eq!(short.on, event.on);
+        assert_eq!(short.clone().truncated(), short);
     }
 
     #[test]

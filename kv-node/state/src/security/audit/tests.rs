@@ -76,6 +76,24 @@ async fn events_that_cannot_be_written_are_counted_in_the_next_line() {
     assert_eq!((verdict.wrong.as_str(), verdict.dropped_events), ("", 2));
 }
 
+#[tokio::test]
+async fn an_intent_is_on_disk_before_its_change_starts_unless_the_caller_is_told() {
+    let dir = tempfile::tempdir().unwrap();
+    let audit = Audit::open(dir.path().into(), 1).unwrap();
+    let (change, is_written) = audit.begin_change(event("SaveUser")).await;
+    assert!(is_written && lines(&audit, Trail::Cluster).len() == 1);
+    change.finish(None).await;
+    let [intent, result] = &lines(&audit, Trail::Cluster)[..] else { panic!("a change has two lines") };
+    assert_eq!([&intent.event.outcome, &result.event.outcome], ["asked", "ok"]);
+    assert!(!intent.event.change_id.is_empty() && intent.event.change_id == result.event.change_id);
+
+    // The trail's file is open, so only the next one cannot be created.
+    let full = Event { keys: vec!["k".repeat(16 << 20)], ..event("fills the file") };
+    assert!(audit.record_durably(full).await);
+    fs::rename(dir.path().join("audit"), dir.path().join("moved")).unwrap();
+    assert!(!audit.begin_change(event("SaveUser")).await.1);
+}
+
 #[test]
 fn a_copy_takes_whole_lines_at_the_right_offset_and_follows_rotation() {
     let dir = tempfile::tempdir().unwrap();

@@ -43,7 +43,8 @@ pub(super) struct Inbox {
     pub(super) queues: BTreeMap<Trail, TrailQueue>,
     /// The bytes that [`Inbox::offer`] has queued in the trails of tenants.
     tenant_bytes: u64,
-    pub(super) waiters: Vec<oneshot::Sender<()>>,
+    /// Each learns whether the events of the cluster's trail that waited with it were written.
+    pub(super) waiters: Vec<oneshot::Sender<bool>>,
     /// Whether to write all counts and checkpoints without waiting until they are due.
     pub(super) flushes: bool,
     /// The number of the cluster's tenants.
@@ -102,14 +103,15 @@ impl Writer {
             inbox.tenant_bytes = 0;
             let waiters = std::mem::take(&mut inbox.waiters);
             drop(inbox);
+            let mut is_written = true;
             for (trail, (events, lost)) in taken {
-                self.write(trail, events, lost);
+                is_written &= self.write(trail, events, lost) || trail != Trail::Cluster;
             }
             if flushes || now.duration_since(checkpointed) >= CHECKPOINT_INTERVAL {
                 checkpointed = now;
                 self.checkpoint();
             }
-            waiters.into_iter().for_each(|waiter| _ = waiter.send(()));
+            waiters.into_iter().for_each(|waiter| _ = waiter.send(is_written));
         }
     }
 
@@ -122,7 +124,9 @@ impl Writer {
         self.write(Trail::Checkpoints, events, 0);
     }
 
-    fn write(&mut self, trail: Trail, events: Vec<Event>, mut dropped: u64) {
+    /// Returns whether all events were written.
+    fn write(&mut self, trail: Trail, events: Vec<Event>, mut dropped: u64) -> bool {
+        let mut is_written = true;
         let file_bytes = file_bytes(&self.path, trail.bytes_max(self.inbox.lock().tenants));
         for batch in batches(events, file_bytes / WRITES_PER_FILE_MIN) {
             let count = batch.len() as u64;
@@ -131,12 +135,14 @@ impl Writer {
             let appended = self.append(trail, batch, lost, file_bytes);
             stalls::record("audit log", appended.as_ref().err());
             if let Err(error) = appended {
+                is_written = false;
                 self.unwritten.insert(trail, lost + count);
                 if unwritten.is_none() {
                     log::error!(%error, "the audit log cannot be written: events are dropped and counted");
                 }
             }
         }
+        is_written
     }
 
     fn append(&mut self, trail: Trail, events: Vec<Event>, lost: u64, file_bytes: u64) -> io::Result<()> {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kv_node_state::security::access::denial::quoted_key;
 use kv_node_state::security::access::methods::word;
 use kv_proto::pb::access::v1::{AuditLevel, NamedGrant, SecurityMode};
-use kv_proto::pb::admin::v1::{BackupSchedule, LeaderZones, Setting, SplitMode};
+use kv_proto::pb::admin::v1::{BackupSchedule, KeyspaceKind, KeyspaceLink, LeaderZones, LinkRole, Setting, SplitMode};
 
 /// The value of a field in the audit log.
 pub(super) trait AuditValue {
@@ -47,6 +47,16 @@ macro_rules! enum_values {
 }
 
 enum_values!(AuditLevel "AUDIT_LEVEL_" SecurityMode "SECURITY_MODE_" SplitMode "SPLIT_MODE_");
+enum_values!(KeyspaceKind "KEYSPACE_KIND_" LinkRole "LINK_ROLE_");
+
+/// A field that counts as not set while it has its default.
+pub(super) struct IfSet<'v, T>(pub(super) &'v T);
+
+impl<T: AuditValue + Default + PartialEq> AuditValue for IfSet<'_, T> {
+    fn text(&self) -> Option<String> {
+        self.0.text().filter(|_| *self.0 != T::default())
+    }
+}
 
 impl AuditValue for String {
     fn text(&self) -> Option<String> {
@@ -77,6 +87,18 @@ impl AuditValue for LeaderZones {
     /// An empty list is a change too: it removes the preference.
     fn text(&self) -> Option<String> {
         Some(self.zones.text().unwrap_or_else(|| "[]".to_owned()))
+    }
+}
+
+impl AuditValue for KeyspaceLink {
+    /// A link without a role removes the keyspace's link.
+    fn text(&self) -> Option<String> {
+        let fields = pairs(&[
+            ("role", &self.role()),
+            ("cluster_id", &IfSet(&self.cluster_id)),
+            ("address", &IfSet(&self.address)),
+        ]);
+        Some(format!("{{{fields}}}"))
     }
 }
 
