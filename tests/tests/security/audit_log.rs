@@ -1,10 +1,14 @@
 //! The audit log outlives a removed node and an upgrade, and names the nodes whose events it lacks.
 //!
-//! Not here: the events of each port, and the limits of tenants (`etcd::audit`).
+//! Not here: the logins and denials of each port, and the limits of tenants (`etcd::audit`).
+
+mod changes;
+mod coverage;
 
 use std::fs;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use kv_client::latest::access::{CreateKeyRequest, CreateKeyResponse};
 use kv_proto::levels::AUDIT_TRAILS;
 use kv_tests::clients::kvctl::expect;
 use kv_tests::cluster::Cluster;
@@ -21,6 +25,17 @@ async fn run(cluster: &Cluster, node: usize, command: &str, code: i32) -> Result
 
 async fn run_json(cluster: &Cluster, node: usize, command: &str, code: i32) -> Result<Value> {
     Ok(serde_json::from_str(&run(cluster, node, &format!("-o json {command}"), code).await?)?)
+}
+
+/// Returns the events that match a query.
+async fn events(cluster: &Cluster, query: &str) -> Result<Vec<Value>> {
+    let found = run_json(cluster, 1, &format!("audit query {query}"), 0).await?;
+    found.get("events").and_then(Value::as_array).cloned().context("there are no events")
+}
+
+async fn create_key(cluster: &Cluster, user: &str) -> Result<CreateKeyResponse> {
+    let request = CreateKeyRequest { user: user.into(), ..Default::default() };
+    Ok(cluster.client().await?.admin().latest().create_key(request).await?)
 }
 
 fn one_node() -> Settings {
