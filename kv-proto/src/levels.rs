@@ -174,6 +174,9 @@ pub const REDIS_FENCES: u32 = 29;
 /// Leaders apply a tenant's space quota to each command of a Redis script, so a full tenant's scripts are admitted.
 pub const SCRIPT_QUOTAS: u32 = 30;
 
+/// The cursors of scans and range deletions name the cluster and the keyspace generation that issued them.
+pub const CURSOR_ORIGINS: u32 = 30;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -193,7 +196,9 @@ const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST && ENCRYPTION_
 const _: () = assert!(KEPT_TENANT_KEYS <= NEWEST && LIVE_LIMITS <= NEWEST);
 const _: () = assert!(CALLER_RATE_LIMITS <= NEWEST && ALERT_WEBHOOK <= NEWEST && BOUNDED_ENTRIES <= NEWEST);
 const _: () = assert!(AUDIT_TRAILS <= NEWEST && NAMED_ATTEMPTS <= NEWEST && LEASE_GUARDS <= NEWEST);
-const _: () = assert!(RETAINED_SNAPSHOT_PINS <= NEWEST && REDIS_FENCES <= NEWEST && SCRIPT_QUOTAS <= NEWEST);
+const _: () = assert!(
+    RETAINED_SNAPSHOT_PINS <= NEWEST && REDIS_FENCES <= NEWEST && CURSOR_ORIGINS <= NEWEST && SCRIPT_QUOTAS <= NEWEST
+);
 const _: () = assert!(HISTORY <= NEWEST && QUERY_STATS <= NEWEST && TRANSIENT_REDIS_REFUSALS <= NEWEST);
 const _: () = assert!(BLOB_FILES <= NEWEST && RANGE_TOMBSTONES <= NEWEST && INGESTION <= NEWEST && PATCHES <= NEWEST);
 const _: () = assert!(REDIS_KEYSPACES <= NEWEST && SNAPSHOT_RELEASE <= NEWEST && MERGED_CHANGE_BUFFERS <= NEWEST);

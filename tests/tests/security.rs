@@ -6,6 +6,7 @@ mod credential_ends;
 mod enable_security;
 mod encryption_at_rest;
 mod logins;
+mod old_catalog;
 mod permissions;
 mod privacy;
 mod reload;

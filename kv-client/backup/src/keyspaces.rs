@@ -1,11 +1,17 @@
 //! Lists a cluster's keyspaces and tenants, and selects the keyspaces that a backup or archive covers.
 
+use std::time::Duration;
+
 use kv_client::latest::Latest;
 use kv_client::latest::access::Tenant;
 use kv_client::latest::admin::{Catalog, GetCatalogRequest, Keyspace, KeyspaceState, ListKeyspacesRequest};
 use kv_client::{Admin, Client};
 
 use crate::error::{BackupError, ErrorContext as _, Result};
+
+/// How often, and at which interval, the catalog is read from a node that lags behind the list of keyspaces.
+const CATALOG_ATTEMPTS_MAX: u32 = 10;
+const CATALOG_LAG_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Returns the keyspaces that serve requests, including the system keyspace.
 ///
@@ -62,12 +68,33 @@ pub(crate) async fn catalog(admin: &Admin<Latest>) -> Result<Catalog> {
 /// Returns all tenants if any of these keyspaces has one. Otherwise it returns none, without a request.
 ///
 /// # Errors
-/// If the cluster does not respond.
+/// If the cluster does not respond, or its catalog differs from the one that listed the keyspaces.
 pub async fn tenants_of(client: &Client, keyspaces: &[Keyspace]) -> Result<Vec<Tenant>> {
     if keyspaces.iter().all(|keyspace| keyspace.tenant_id == 0) {
         return Ok(Vec::new());
     }
-    Ok(catalog(&client.admin().latest()).await?.tenants)
+    let mut attempts = 1;
+    loop {
+        let catalog = catalog(&client.admin().latest()).await?;
+        let Some(Keyspace { name, .. }) = keyspaces.iter().find(|keyspace| has_unknown_tenant(keyspace, &catalog))
+        else {
+            return Ok(catalog.tenants);
+        };
+        if attempts == CATALOG_ATTEMPTS_MAX {
+            let why = format!("a node does not know the tenant of keyspace {name}, which may be encrypted");
+            return Err(BackupError::refused(why, "try again"));
+        }
+        attempts += 1;
+        tokio::time::sleep(CATALOG_LAG_BACKOFF).await;
+    }
+}
+
+/// Returns whether a catalog is too old or too new to say if a keyspace is encrypted. One that has the keyspace without
+/// its tenant is current: releases up to 0.1.1 could leave it so.
+fn has_unknown_tenant(keyspace: &Keyspace, catalog: &Catalog) -> bool {
+    keyspace.tenant_id != 0
+        && catalog.tenants.iter().all(|tenant| tenant.tenant_id != keyspace.tenant_id)
+        && catalog.keyspaces.iter().all(|known| known.identity() != keyspace.identity())
 }
 
 /// Keeps the named keyspaces or, if none are named, all except those of erased tenants, which are unreadable.
@@ -100,6 +127,15 @@ mod tests {
         let states = [KeyspaceState::Creating, KeyspaceState::Ready, KeyspaceState::Deleting];
         let found = states.map(|state| serves(&Keyspace { state: state.into(), ..Keyspace::default() }));
         assert_eq!(found, [true, true, false]);
+    }
+
+    #[test]
+    fn a_catalog_that_lacks_a_keyspace_and_its_tenant_does_not_show_it_to_be_unencrypted() {
+        let keyspace = Keyspace { keyspace_id: 3, tenant_id: 7, ..Keyspace::default() };
+        let with_tenant = Catalog { tenants: vec![Tenant { tenant_id: 7, ..Tenant::default() }], ..Catalog::default() };
+        let with_keyspace = Catalog { keyspaces: vec![keyspace.clone()], ..Catalog::default() };
+        let unknown = [Catalog::default(), with_tenant, with_keyspace].map(|one| has_unknown_tenant(&keyspace, &one));
+        assert_eq!(unknown, [true, false, false]);
     }
 
     #[test]

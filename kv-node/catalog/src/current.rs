@@ -40,6 +40,8 @@ pub struct CurrentCatalog {
     /// The recent changes up to the current view. The lock also serializes read-modify-write updates of the view.
     history: parking_lot::Mutex<ChangeHistory>,
     is_stuck: AtomicBool,
+    /// See [`Self::is_unverified`].
+    is_unverified: AtomicBool,
 }
 
 /// Why a catalog was not published.
@@ -78,6 +80,7 @@ impl CurrentCatalog {
         };
         let (version, _) = watch::channel(view.version());
         let history = parking_lot::Mutex::new(ChangeHistory::none(view.version(), checksum));
+        let has_keys = view.policies().tenants().any(|tenant| tenant.is_sealed && !tenant.is_erased);
         let view = Arc::new(ArcSwap::from_pointee(view));
         Ok(Self {
             view,
@@ -86,6 +89,7 @@ impl CurrentCatalog {
             publishing: tokio::sync::Mutex::default(),
             history,
             is_stuck: AtomicBool::new(false),
+            is_unverified: AtomicBool::new(has_keys),
         })
     }
 
@@ -118,6 +122,18 @@ impl CurrentCatalog {
     #[must_use]
     pub fn is_stuck(&self) -> bool {
         self.is_stuck.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the cache file had encrypted tenants, and the node has yet to ask its peers for a newer catalog.
+    /// Such a tenant may have been erased while the node was down.
+    #[must_use]
+    pub fn is_unverified(&self) -> bool {
+        self.is_unverified.load(Ordering::Acquire)
+    }
+
+    /// Records that the node has asked its peers for a newer catalog.
+    pub fn set_verified(&self) {
+        self.is_unverified.store(false, Ordering::Release);
     }
 
     /// Returns a receiver that is notified of each new version.

@@ -14,6 +14,8 @@ pub struct Policy {
     pub keyspace: String,
     /// The tenant that owns the keyspace.
     pub tenant: Option<Arc<Tenant>>,
+    /// Whether the keyspace names a tenant that the catalog lacks, so that its quotas and its encryption are unknown.
+    pub lacks_tenant: bool,
     /// Which reads and writes go to the audit log.
     pub audit: AuditLevel,
     /// Milliseconds after which keys expire at the latest. It becomes the TTL of writes, so it is a valid TTL.
@@ -51,12 +53,13 @@ impl Policies {
             let policy = Policy {
                 keyspace: keyspace.name.clone(),
                 tenant: tenants.get(&keyspace.tenant_id).cloned(),
+                lacks_tenant: keyspace.tenant_id != 0 && !tenants.contains_key(&keyspace.tenant_id),
                 audit: keyspace.audit(),
                 max_age: (keyspace.max_age_seconds > 0)
                     .then(|| keyspace.max_age_seconds.saturating_mul(1000).min(TTL_MS_MAX)),
             };
             let records = !matches!(policy.audit, AuditLevel::Unspecified | AuditLevel::Off);
-            let is_one = policy.tenant.is_some() || records || policy.max_age.is_some();
+            let is_one = keyspace.tenant_id != 0 || records || policy.max_age.is_some();
             is_one.then_some((keyspace.keyspace_id, policy))
         };
         Self { by_keyspace: keyspaces.iter().filter_map(policy).collect(), tenants }
@@ -92,5 +95,20 @@ impl Policies {
     #[inline]
     pub fn tenant(&self, id: u64) -> Option<&Arc<Tenant>> {
         self.tenants.get(&id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_keyspace_whose_tenant_is_gone_has_an_unknown_policy_instead_of_none() {
+        let keyspaces =
+            [0, 1, 2, 3].map(|id| Keyspace { keyspace_id: id, tenant_id: id.into(), ..Keyspace::default() });
+        let tenant = |tenant_id, is_deleted| Tenant { tenant_id, is_deleted, ..Tenant::default() };
+        let policies = Policies::new(&keyspaces, &[tenant(1, false), tenant(2, true)]);
+        let lacks_tenant = [0, 1, 2, 3].map(|id| policies.of(id).map(|policy| policy.lacks_tenant));
+        assert_eq!(lacks_tenant, [None, Some(false), Some(true), Some(true)]);
     }
 }

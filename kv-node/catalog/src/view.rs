@@ -14,7 +14,7 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::keys::Layout;
 use kv_proto::pb::access::v1::SecurityMode;
 use kv_proto::pb::admin::v1::{Catalog, Keyspace, KeyspaceKind, KeyspaceState, Node, NodeState, ReplicaRole};
-use kv_proto::pb::v1::{RouteReplica, ShardRoute};
+use kv_proto::pb::v1::{KeyspaceIdentity, RouteReplica, ShardRoute};
 use kv_proto::{levels, redis_rows};
 
 use super::access::Access;
@@ -40,6 +40,8 @@ pub enum ViewError {
 pub struct CatalogView {
     catalog: Arc<Catalog>,
     keyspaces: BTreeMap<String, Keyspace>,
+    /// The keyspaces that serve Redis databases, by database number.
+    databases: BTreeMap<u32, KeyspaceIdentity>,
     shards: BTreeMap<ShardId, Arc<ShardInfo>>,
     /// By first key. System and user keyspaces share one order, since encoded keys begin with the keyspace id.
     by_start: BTreeMap<Bytes, Arc<ShardInfo>>,
@@ -78,7 +80,11 @@ impl CatalogView {
         let access = Access::new(catalog.security(), &catalog.users, &catalog.roles);
         let policies = Policies::new(&catalog.keyspaces, &catalog.tenants);
         let links = Links::new(&catalog.keyspaces);
-        Ok(Self { catalog: Arc::new(catalog), keyspaces, shards, by_start, access, policies, links, ..Self::default() })
+        let serving = catalog.keyspaces.iter().filter(|keyspace| serves(keyspace));
+        let databases =
+            serving.filter_map(|keyspace| Some((redis_rows::database(&keyspace.name)?, keyspace.identity()))).collect();
+        let catalog = Arc::new(catalog);
+        Ok(Self { catalog, keyspaces, databases, shards, by_start, access, policies, links, ..Self::default() })
     }
 
     /// Carries over the previous view's address overrides and split children, unless this catalog supersedes them.
@@ -188,6 +194,13 @@ impl CatalogView {
     #[inline]
     pub fn keyspace(&self, name: &str) -> Option<&Keyspace> {
         self.keyspaces.get(name)
+    }
+
+    /// Returns the keyspace that serves a Redis database, or [`KeyspaceIdentity::ABSENT`].
+    #[must_use]
+    #[inline]
+    pub fn redis_keyspace(&self, database: u32) -> KeyspaceIdentity {
+        self.databases.get(&database).copied().unwrap_or(KeyspaceIdentity::ABSENT)
     }
 
     /// Looks up a keyspace by id.

@@ -27,8 +27,10 @@ pub enum HealthCheck {
 
 pub(crate) async fn check(shard: &Shard, leader: &LeaderMonitor, check: HealthCheck) -> Result<(), Error> {
     if check == HealthCheck::Responsive {
-        let result =
-            shard.node.follow_up(Call { serializable: true, ..Kind::Status(false).into() }, CALL_TIMEOUT).await;
+        let result = shard
+            .node
+            .follow_up(shard.identity, Call { serializable: true, ..Kind::Status(false).into() }, CALL_TIMEOUT)
+            .await;
         return if matches!(result, Err(ServiceError::DeadlineExceeded { .. })) {
             Err(Error::TimedOut)
         } else {

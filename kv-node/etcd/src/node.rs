@@ -66,8 +66,9 @@ pub trait Node: Send + Sync {
     /// Creates the keyspace.
     async fn create_keyspace(&self) -> Result<Identity, ServiceError>;
 
-    /// Makes one attempt at a call that needs no authorization, because an authorized call preceded it.
-    async fn follow_up(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError>;
+    /// Makes one attempt at a call that needs no authorization, because an authorized call preceded it. Fails if the
+    /// keyspace's name no longer means `store`.
+    async fn follow_up(&self, store: Identity, call: Call, timeout: Duration) -> Result<Reply, ServiceError>;
 
     /// Returns the keyspace's storage quota.
     fn quota(&self) -> Quota;
@@ -83,8 +84,8 @@ pub trait Node: Send + Sync {
         4096
     }
 
-    /// Makes one attempt to change the pin with this id.
-    async fn pin(&self, id: u64, change: PinChange, timeout: Duration) -> Result<(), ServiceError>;
+    /// Makes one attempt to change the pin with this id in `store`.
+    async fn pin(&self, store: Identity, id: u64, change: PinChange, timeout: Duration) -> Result<(), ServiceError>;
 
     /// Lists the nodes that serve the keyspace, with URLs for a client with or without TLS.
     async fn members(&self, uses_tls: bool) -> Vec<Member>;

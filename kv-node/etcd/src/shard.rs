@@ -220,7 +220,7 @@ impl Shard {
             let timeout = attempts.timeout()?;
             let result = match caller {
                 Some(caller) => caller.call(call.clone(), timeout).await,
-                None => self.node.follow_up(call.clone(), timeout).await,
+                None => self.node.follow_up(self.identity, call.clone(), timeout).await,
             };
             let mut error = match result {
                 Ok(reply) if is_idempotent => return self.check_identity().map(|()| reply),

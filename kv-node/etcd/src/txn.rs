@@ -118,8 +118,10 @@ async fn delete_ranges(shard: &Shard, caller: &dyn Caller, txn: &TxnRequest, cal
     {
         let count = PageRequest { key: delete.key.clone(), range_end: delete.range_end.clone(), ..Default::default() };
         // The count only chooses the faster way. If it fails, the deletion reports the cause.
-        let counted =
-            shard.node.follow_up(Call { serializable: true, ..Kind::Page(count).into() }, COUNT_TIMEOUT).await;
+        let counted = shard
+            .node
+            .follow_up(shard.identity, Call { serializable: true, ..Kind::Page(count).into() }, COUNT_TIMEOUT)
+            .await;
         let page = counted.ok().and_then(|reply| reply.page);
         call.is_large_deletion = page.is_some_and(|page| page.count >= shard.node.large_deletion_keys_min());
     }

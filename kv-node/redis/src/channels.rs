@@ -155,7 +155,7 @@ impl Channels {
     }
 
     pub(crate) fn deliver_sentinel_event(&self, channel: &'static str, payload: String) {
-        let message = Publication { channel: channel.into(), payload: payload.into(), is_sharded: false };
+        let message = Publication { channel: channel.into(), payload: payload.into(), ..Publication::default() };
         self.deliver_to(Audience::SentinelClients, &message);
     }
 
@@ -167,7 +167,7 @@ impl Channels {
         clients.any(|client| client.port == Port::Ordinary)
     }
 
-    fn deliver_to(&self, audience: Audience, Publication { channel, payload, is_sharded }: &Publication) -> u64 {
+    fn deliver_to(&self, audience: Audience, Publication { channel, payload, is_sharded, .. }: &Publication) -> u64 {
         let all = self.0.read();
         let (named, word) = if *is_sharded { (&all.shards, "smessage") } else { (&all.channels, "message") };
         let mut count = named.get(channel).map_or(0, |subscribers| {

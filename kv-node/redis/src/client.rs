@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures::task::AtomicWaker;
-use kv_proto::pb::v1::UserRange;
+use kv_proto::pb::v1::{KeyspaceIdentity, UserRange};
 use kv_resp::{Protocol, Reply};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -103,6 +103,8 @@ pub(crate) struct State {
     pub(crate) subscription_bytes: usize,
     /// Set while the client is blocked. Unblocks it with an error, or with `None` as if it had timed out.
     pub(crate) unblock: Option<oneshot::Sender<Option<Failure>>>,
+    /// The keyspace of the job that was admitted last.
+    pub(crate) admitted_keyspace: Option<KeyspaceIdentity>,
     /// The end of the current burst's waits for rate limits. Outdated while `Client::is_new_burst` is set.
     pub(crate) limit_deadline: Option<tokio::time::Instant>,
     /// The blocked client is announcing its keys to the other nodes. INFO counts it only once their commands wait for it.
@@ -220,6 +222,7 @@ impl Client {
             subscriptions: ByKind::default(),
             subscription_bytes: 0,
             unblock: None,
+            admitted_keyspace: None,
             limit_deadline: None,
             is_announcing: false,
             is_caching_set: false,

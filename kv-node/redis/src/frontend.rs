@@ -70,7 +70,7 @@ impl Frontend {
         }
         let FrontendState { channels, relay, .. } = &*self.0;
         RelayResponse {
-            receivers: request.publications.iter().map(|message| channels.deliver(message)).collect(),
+            receivers: request.publications.iter().map(|message| self.0.deliver(message)).collect(),
             subscriptions: if request.asks_subscriptions { channels.subscriptions() } else { Vec::new() },
             cluster_address: relay.own_address(),
             unawaited_keys,

@@ -157,6 +157,11 @@ pub trait Node: Send + Sync {
     /// Returns the numbers of the databases that exist.
     fn databases(&self) -> Vec<u32>;
 
+    /// Returns the id of a database's keyspace, or 0 if it does not exist.
+    fn keyspace_id(&self, _database: u32) -> u32 {
+        0
+    }
+
     /// Returns whether a database refuses all writes, because it follows another cluster or is being switched over.
     fn is_standby(&self, _database: u32) -> bool {
         false
@@ -234,7 +239,14 @@ pub trait Caller: Send + Sync {
     /// must log in first.
     fn permissions(&self, database: u32) -> Result<Option<Rights>, ServiceError>;
 
-    /// Charges a job to the tenant's quotas and records it in the audit log, if the keyspace's policy requires that.
+    /// Attaches the caller's current permissions to a job, and the identity of the keyspace to which they apply.
+    fn authorize(&self, database: u32, job: &mut Job) -> Result<(), ServiceError> {
+        job.rights = self.permissions(database)?;
+        Ok(())
+    }
+
+    /// Charges an authorized job to the tenant's quotas and records it in the audit log, if the keyspace's policy
+    /// requires that.
     fn admit(&self, database: u32, job: &mut Job) -> Result<(), ServiceError>;
 
     /// Returns the owner of the memory that the connection holds while it uses a database.

@@ -21,7 +21,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::arrivals::Arrivals;
 use crate::awaited::AwaitedKeys;
-use crate::channels::{Channels, is_reserved};
+use crate::channels::{Channels, is_reserved, notified_database};
 use crate::client::{Addresses, Client, Port};
 use crate::failover::Failover;
 use crate::failure::{Failure, Result, UNANSWERED, error, refusal};
@@ -199,11 +199,21 @@ impl FrontendState {
         result.expect("the node calls the work once")
     }
 
+    /// Delivers a message to local subscribers, and returns the number of deliveries. Their permissions apply to the
+    /// keyspace that this node knows, so they get no notifications from another keyspace of its name.
+    pub(crate) fn deliver(&self, message: &Publication) -> u64 {
+        let is_replaced = |database| ![0, message.keyspace_id].contains(&self.node.keyspace_id(database));
+        if message.keyspace_id != 0 && notified_database(&message.channel).is_some_and(is_replaced) {
+            return 0;
+        }
+        self.channels.deliver(message)
+    }
+
     pub(crate) fn publish(&self, messages: Vec<Publication>) {
         if !messages.is_empty() {
             let others = self.node.recently_reachable();
             for message in messages.iter().filter(|message| !is_reserved(message)) {
-                self.channels.deliver(message);
+                self.deliver(message);
                 self.relay.send(&others, message, None);
             }
         }
@@ -239,8 +249,8 @@ impl Session {
                 "NOPERM this channel redirects Sentinel clients, so publishing needs the operate permission",
             ));
         }
-        let FrontendState { node, channels, relay, .. } = &*self.shared;
-        let (tally, sum) = ReceiverCount::new(channels.deliver(message));
+        let FrontendState { node, relay, .. } = &*self.shared;
+        let (tally, sum) = ReceiverCount::new(self.shared.deliver(message));
         relay.send(&node.recently_reachable(), message, Some(&tally));
         Ok(sum)
     }
@@ -248,20 +258,21 @@ impl Session {
     /// Attaches the connection's ID and the caller's current permissions to a job.
     fn authorize(&self, caller: &dyn Caller, database: u32, job: &mut Job) -> Admission {
         job.connection = self.client.id;
-        job.rights = caller.permissions(database)?;
-        Ok(())
+        caller.authorize(database, job)
     }
 
     /// Attaches the caller's permissions to a job, charges it to the quotas and rate limits, and audits it.
     pub(crate) fn try_admit(&self, database: u32, job: &mut Job) -> Admission {
-        let state = self.client.state.lock();
+        let mut state = self.client.state.lock();
         self.authorize(&*state.caller, database, job)?;
+        state.admitted_keyspace = job.keyspace;
         state.caller.admit(database, job)
     }
 
     /// Like [`Self::try_admit`], but takes the permissions of a job that was just admitted.
     pub(crate) fn try_admit_after(&self, earlier: &Job, database: u32, job: &mut Job) -> Admission {
         job.connection = earlier.connection;
+        job.keyspace = earlier.keyspace;
         job.rights.clone_from(&earlier.rights);
         self.client.state.lock().caller.admit(database, job)
     }
@@ -336,10 +347,14 @@ impl Session {
     }
 
     /// Evaluates a command that was admitted before. Its permissions are checked again, but it is not charged or audited
-    /// again.
+    /// again, unless the database has become another keyspace.
     pub(crate) async fn repeat(&self, database: u32, words: Vec<Bytes>) -> Result<JobResponse> {
         let mut job = job(words);
         self.authorize(&*self.client.caller(), database, &mut job).map_err(|failed| refusal(&failed))?;
+        let admitted_keyspace = self.client.state.lock().admitted_keyspace;
+        if job.keyspace != admitted_keyspace {
+            job = self.admit(database, job).await?;
+        }
         self.evaluate_and_publish(database, job).await
     }
 

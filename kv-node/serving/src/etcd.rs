@@ -187,8 +187,8 @@ impl kv_etcd::node::Node for ServedKeyspace {
         found().unwrap_or_else(|| Err(creating(&format!("keyspace {:?} is being created: {why}", self.name))))
     }
 
-    async fn follow_up(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
-        self.server.etcd_follow_up(&self.name, call, timeout).await
+    async fn follow_up(&self, store: Identity, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
+        self.server.etcd_follow_up(&self.name, store.keyspace_id, call, timeout).await
     }
 
     fn quota(&self) -> Quota {
@@ -215,8 +215,8 @@ impl kv_etcd::node::Node for ServedKeyspace {
         2
     }
 
-    async fn pin(&self, id: u64, change: PinChange, timeout: Duration) -> Result<(), ServiceError> {
-        self.server.etcd_pin(&self.name, id, change, timeout).await
+    async fn pin(&self, store: Identity, id: u64, change: PinChange, timeout: Duration) -> Result<(), ServiceError> {
+        self.server.etcd_pin(&self.name, store.keyspace_id, id, change, timeout).await
     }
 
     async fn members(&self, uses_tls: bool) -> Vec<Member> {

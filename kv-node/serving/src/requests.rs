@@ -437,13 +437,15 @@ pub fn need(request: &Request) -> ReplicaRequirement {
     if kind(request).options().is_some_and(is_anywhere) { ReplicaRequirement::Any } else { ReplicaRequirement::Leader }
 }
 
-/// Returns the request's keyspace, shard and keys. The keys are encoded once here for all later stages.
+/// Returns the current settings of the request's keyspace, which was resolved as `space`, with its shard and keys. The
+/// keys are encoded once here for all later stages.
 pub fn route<'s>(
     routing: &'s RoutingState<'_>,
     request: &Request,
+    space: &Space,
 ) -> Result<(Space, &'s Arc<ShardInfo>, Keys), ServiceError> {
     let header = header(request);
-    let space = routing.space(header)?;
+    let space = routing.confirm(space, header)?;
     let (shard, keys) = kind(request).route(&RouteInput { routing, header, space: &space })?;
     Ok((space, shard, keys))
 }

@@ -2,6 +2,7 @@
 //! shard's leader.
 //!
 //! Invariants:
+//! - a request is served only by the keyspace to which admission resolved its name (ADR 0121);
 //! - a request ends by its deadline, and is not started if it arrives too late;
 //! - a write is sent to another node only if it has a session, or after an error that proves it was not applied;
 //! - once an attempt may have applied a write, any error of that write reports an unknown outcome;
@@ -14,6 +15,7 @@ mod run;
 mod admit;
 mod attachments;
 mod counters;
+mod cursor_origin;
 mod delete_range;
 mod etcd;
 mod forward;
@@ -122,6 +124,8 @@ struct AdmittedRequest {
 /// The resources and limits that a request gets on admission.
 struct Admission {
     permit: Permit,
+    /// The keyspace for which the request was authorized, audited and encrypted.
+    space: Space,
     /// Decrypts the response's values, for an encrypted keyspace.
     cipher: Option<Arc<TenantCipher>>,
     /// The authorization checks that still need stored leases.
@@ -211,7 +215,9 @@ impl Server {
         let arrived = Instant::now();
         let call = match self.admit(caller, &mut request, grpc, arrived) {
             Ok(admission) => AdmittedRequest { request, arrived, held_until: None, admission },
-            Err(error) => return ControlFlow::Break(self.not_admitted(&request, arrived, error)),
+            Err(error) => {
+                return self.refuse_or_wait(caller, request, grpc, arrived, error).map_continue(PendingCall::Runs);
+            }
         };
         panic_failpoint!("request.admitted", call.request);
         if !requests::is_write(&call.request)
@@ -219,7 +225,7 @@ impl Server {
         {
             return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new())));
         }
-        let (target, keys) = match self.step(&call.request, &[], true) {
+        let (target, keys) = match self.step(&call.request, &call.admission.space, &[], true) {
             Ok(RouteStep::Local(target, keys)) if !self.is_blocked(&target, &call.request, &keys) => (target, keys),
             Ok(_) => return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new()))),
             Err(error) => return ControlFlow::Break(self.failed(&call, error)),
@@ -266,7 +272,7 @@ impl Server {
         match result {
             Ok(response) => {
                 let mut memory = self.response_memory();
-                match self.charge_response(&call.request, &response, &mut memory) {
+                match self.charge_response(&call, &response, &mut memory) {
                     Ok(()) => ControlFlow::Break(self.served(call, response, memory)),
                     Err(bytes) => ControlFlow::Continue(self.repeat(call, memory, bytes)),
                 }
@@ -297,7 +303,8 @@ impl Server {
         let is_late = matches!(error, ServiceError::DeadlineExceeded { .. });
         let asked = || {
             let view = self.shared.view.load();
-            requests::route(&self.shared.routing(&view), &call.request).ok().map(|(_, shard, _)| shard.id())
+            let routing = self.shared.routing(&view);
+            requests::route(&routing, &call.request, &call.admission.space).ok().map(|(_, shard, _)| shard.id())
         };
         let explained = self.shared.explain(error, is_late.then(asked).flatten());
         let served = Err(explained);
@@ -316,6 +323,9 @@ impl Server {
             && written.succeeded
         {
             self.redis_deadlines.add_published(batch, admission.cipher.as_deref(), written.commit_timestamp);
+        }
+        if let Some(cursor) = cursor_origin::of_response(&mut response) {
+            self.add_cursor_origin(cursor, &request, &admission);
         }
         if admission.uses_leases {
             self.note_leases(&admission.origin, &request, &response);
@@ -339,7 +349,7 @@ impl Server {
             let (memory, bytes) = match self.attempt(&mut call, tried).await {
                 Ok(response) => {
                     let mut memory = self.response_memory();
-                    match self.charge_response(&call.request, &response, &mut memory) {
+                    match self.charge_response(&call, &response, &mut memory) {
                         Ok(()) => return self.served(call, response, memory),
                         Err(bytes) => (memory, bytes),
                     }
@@ -353,37 +363,43 @@ impl Server {
     /// Executes an admitted request once.
     async fn attempt(&self, call: &mut AdmittedRequest, tried: Vec<NodeId>) -> Result<Response, ServiceError> {
         let deadline = call.admission.deadline;
+        let space = &call.admission.space;
         let mut search = LeaderSearch::new(deadline, tried);
         let result = match &call.admission.lease_check {
-            None => self.execute_in(&mut search, &call.request, deadline).await,
+            None => self.execute_in(&mut search, &call.request, space, deadline).await,
             // Boxed to keep the future small for all other requests.
-            Some(check) => Box::pin(self.execute_with_check(check, &call.request, deadline, &mut search)).await,
+            Some(check) => Box::pin(self.execute_with_check(check, &call.request, space, deadline, &mut search)).await,
         };
         call.held_until = call.held_until.or(search.held_until());
         result
     }
 
     /// Makes one routing decision, excluding the nodes in `tried`.
-    fn step(&self, request: &Request, tried: &[NodeId], is_first: bool) -> Result<RouteStep, ServiceError> {
+    fn step(
+        &self,
+        request: &Request,
+        space: &Space,
+        tried: &[NodeId],
+        is_first: bool,
+    ) -> Result<RouteStep, ServiceError> {
         let view = self.shared.view.load_full();
         let routing = self.shared.routing(&view);
         let header = requests::header(request);
-        let (space, shard, keys) = match requests::route(&routing, request) {
+        let (space, shard, keys) = match requests::route(&routing, request, space) {
             Err(_) if is_first && knows_more(header, &view) => return Ok(RouteStep::CatchUp { known: view.version() }),
             Err(ServiceError::CrossShard { .. }) if self.may_span_shards(request) => return Ok(RouteStep::MultiShard),
             routed => routed?,
         };
         let shard = Arc::clone(shard);
         let replica = self.shared.host.replica(shard.id());
-        let tenant = space.tenant;
-        let is_quiet = self.shared.disk_reads.work().record_request(tenant, keys.as_slice().len());
+        let is_quiet = self.shared.disk_reads.work().record_request(space.tenant, keys.as_slice().len());
         let plan =
             self.shared.locator.plan(&routing, header, &shard, requests::need(request), replica.as_deref(), tried);
         match (plan, replica) {
             (RoutePlan::Hold(refusal), _) => Ok(RouteStep::Hold { shard, refusal }),
             (RoutePlan::Refuse(error), _) => Err(error),
             (RoutePlan::Forward { node, address }, _) => {
-                Ok(RouteStep::Forward(RemoteTarget { shard, node, address, tenant }))
+                Ok(RouteStep::Forward(RemoteTarget { shard, node, address, space }))
             }
             (RoutePlan::Serve, Some(replica)) => {
                 replica.set_quiet(is_quiet);
@@ -400,13 +416,14 @@ impl Server {
     }
 
     /// Routes and executes a request until it has a result, or no node is left to try and it can be held no longer.
-    async fn execute(
-        &self,
-        request: &Request,
-        deadline: Instant,
-        tried: Vec<NodeId>,
-    ) -> Result<Response, ServiceError> {
-        self.execute_in(&mut LeaderSearch::new(deadline, tried), request, deadline).await
+    async fn execute(&self, request: &Request, space: &Space, deadline: Instant) -> Result<Response, ServiceError> {
+        self.execute_in(&mut LeaderSearch::new(deadline, Vec::new()), request, space, deadline).await
+    }
+
+    /// Like [`Server::execute`], for a node's own request to a shard. A shard never passes to another keyspace.
+    async fn execute_by_shard(&self, request: &Request, deadline: Instant) -> Result<Response, ServiceError> {
+        let space = self.shared.routing(&self.shared.view.load()).space(requests::header(request))?;
+        self.execute(request, &space, deadline).await
     }
 
     /// Like [`Server::execute`], for a caller that reads the search afterwards.
@@ -414,26 +431,20 @@ impl Server {
         &self,
         search: &mut LeaderSearch,
         request: &Request,
+        space: &Space,
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         let mut is_first = search.tried.is_empty();
         // The shard at which an earlier attempt may have applied the write.
         let mut in_doubt = None;
         let result = loop {
-            let step = match self.step(request, &search.tried, std::mem::take(&mut is_first)) {
+            let step = match self.step(request, space, &search.tried, std::mem::take(&mut is_first)) {
                 Ok(step) => step,
                 Err(error) => break Err(error),
             };
             match step {
-                RouteStep::CatchUp { known } => {
-                    self.catch_up(known, deadline).await;
-                    // The keyspace's policy was unknown at admission, so the client must retry.
-                    if requests::header(request).hops == 0 && self.shared.view.load().policies().is_any() {
-                        let why = "it has only just learned of the keyspace".to_owned();
-                        break Err(not_ready(why, Duration::ZERO));
-                    }
-                }
-                RouteStep::MultiShard => break self.span_shards(request, deadline).await,
+                RouteStep::CatchUp { known } => self.catch_up(known, deadline).await,
+                RouteStep::MultiShard => break self.span_shards(request, space, deadline).await,
                 RouteStep::Local(target, keys) => match self.run(&target, request, &keys, deadline).await {
                     // A follower may not have applied a range change that the catalog already shows.
                     Err(ServiceError::StaleRoute { .. }) if !target.replica.is_leader() => {

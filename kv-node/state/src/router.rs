@@ -5,7 +5,8 @@
 //! - decisions depend only on the arguments;
 //! - a request that has been forwarded [`HOPS_MAX`] times is never forwarded again;
 //! - a request is forwarded only to a node that is up;
-//! - requests for the system keyspace are rejected.
+//! - requests for the system keyspace are rejected;
+//! - a name is resolved once, into a [`Space`]. Later steps only confirm that it still means that keyspace (ADR 0121).
 //!
 //! Not here: carrying out the decision (`serve`, `cluster::locator`); stateless validation (`requests::validate`).
 
@@ -22,17 +23,23 @@ use kv_proto::ids::{Epoch, KeyspaceId, NodeId, SYSTEM_KEYSPACE, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
 use kv_proto::limits::HOPS_MAX;
-use kv_proto::pb::admin::v1::ReplicaRole;
-use kv_proto::pb::v1::{RequestHeader, RouteHint, WrongNode};
+use kv_proto::pb::admin::v1::{Keyspace, ReplicaRole};
+use kv_proto::pb::v1::{KeyspaceIdentity, RequestHeader, RouteHint, WrongNode};
 
 /// Retry delay while a shard has no leader. Elections end within a second, and faster retries only add load.
 pub const NO_LEADER_RETRY: Duration = Duration::from_millis(100);
 
-/// The keyspace of a request.
+/// The keyspace that a request's name meant on admission. No other keyspace may serve the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
     /// The keyspace's id.
     pub id: KeyspaceId,
+    /// Distinguishes the keyspaces that have had this id.
+    pub generation: u64,
+    /// The version of the catalog in which the name was resolved or last confirmed.
+    pub catalog_version: u64,
+    /// The id of the keyspace's tenant, or 0.
+    pub tenant_id: u64,
     /// Whether keys are stored in key order or by hash slot.
     pub layout: Layout,
     /// Whether overwritten versions are kept.
@@ -48,11 +55,35 @@ pub struct Space {
 /// Identifies a keyspace's tenant by an even number or, if it has none, the keyspace itself by an odd one.
 #[must_use]
 #[inline]
-pub fn tenant_of(keyspace: &kv_proto::pb::admin::v1::Keyspace) -> u32 {
+pub fn tenant_of(keyspace: &Keyspace) -> u32 {
     if keyspace.tenant_id == 0 { keyspace.keyspace_id << 1 | 1 } else { (keyspace.tenant_id as u32) << 1 }
 }
 
 impl Space {
+    /// Describes a keyspace of the catalog `view`.
+    #[must_use]
+    #[inline]
+    pub fn of(keyspace: &Keyspace, view: &CatalogView) -> Self {
+        Self {
+            id: KeyspaceId(keyspace.keyspace_id),
+            generation: keyspace.identity().generation,
+            catalog_version: view.version(),
+            tenant_id: keyspace.tenant_id,
+            layout: layout(keyspace),
+            keeps_history: keyspace.retention_seconds > 0,
+            is_etcd: keyspace.etcd.is_some(),
+            is_redis_copy: keyspace.is_redis_copy,
+            tenant: tenant_of(keyspace),
+        }
+    }
+
+    /// Returns the identity that requests for this keyspace carry to other nodes.
+    #[must_use]
+    #[inline]
+    pub fn identity(&self) -> KeyspaceIdentity {
+        KeyspaceIdentity { id: self.id.0, generation: self.generation }
+    }
+
     /// Converts a user key to its stored form.
     #[must_use]
     #[inline]
@@ -148,7 +179,7 @@ pub struct RoutingState<'a> {
 }
 
 impl RoutingState<'_> {
-    /// Resolves the keyspace that a header names.
+    /// Resolves the keyspace that a header names. Fails if the header has the identity of another keyspace.
     #[inline]
     pub fn space(&self, header: &RequestHeader) -> Result<Space, ServiceError> {
         let shard = self.named_shard(header)?;
@@ -173,6 +204,9 @@ impl RoutingState<'_> {
             let name = if name.is_empty() { "default" } else { name };
             return Err(ServiceError::KeyspaceNotFound { name: name.to_owned() });
         };
+        if header.keyspace_identity.is_some_and(|admitted| admitted != keyspace.identity()) {
+            return Err(replaced());
+        }
         if let Some(shard) = shard
             && shard.keyspace() != id
         {
@@ -183,14 +217,17 @@ impl RoutingState<'_> {
             let why = format!("{} is not a shard of keyspace {:?}", shard.id(), keyspace.name);
             return Err(ServiceError::invalid("header.shard_id", why));
         }
-        Ok(Space {
-            id,
-            layout: layout(keyspace),
-            keeps_history: keyspace.retention_seconds > 0,
-            is_etcd: keyspace.etcd.is_some(),
-            is_redis_copy: keyspace.is_redis_copy,
-            tenant: tenant_of(keyspace),
-        })
+        Ok(Space::of(keyspace, self.view))
+    }
+
+    /// Returns the current settings of the keyspace to which `header` was resolved. Fails if its name now means another.
+    #[inline]
+    pub fn confirm(&self, space: &Space, header: &RequestHeader) -> Result<Space, ServiceError> {
+        if space.catalog_version == self.view.version() {
+            return Ok(*space);
+        }
+        let current = self.space(header)?;
+        if current.identity() == space.identity() { Ok(current) } else { Err(replaced()) }
     }
 
     fn named_shard(&self, header: &RequestHeader) -> Result<Option<&Arc<ShardInfo>>, ServiceError> {
@@ -357,6 +394,13 @@ pub(crate) fn has_quorum(shard: &ShardInfo, counts: impl Fn(NodeId) -> bool) -> 
 #[must_use]
 pub fn no_leader(shard: &ShardInfo) -> ServiceError {
     ServiceError::NoLeader { shard: shard.id(), retry_after: NO_LEADER_RETRY }
+}
+
+/// Returns the error for a request that was admitted for another keyspace of its name. Its retry is admitted again.
+#[must_use]
+#[cold]
+pub fn replaced() -> ServiceError {
+    not_ready("the keyspace was created again, restored or recovered while the request ran: retry", NO_LEADER_RETRY)
 }
 
 /// Returns the retryable error for a key whose shard is not in the catalog yet.

@@ -137,7 +137,8 @@ impl Shards {
             return self.replies.get(self.lost).clone();
         }
         let request = &message.request;
-        let (_, _, keys) = requests::route(&self.routing(catalog), request)?;
+        let routing = self.routing(catalog);
+        let (_, _, keys) = requests::route(&routing, request, &routing.space(requests::header(request))?)?;
         let (conditions, operations) = requests::changes(request, &keys)?;
         let tag = validate::session_tag(requests::header(request)).expect("every message has a session");
         let shard_id = message.shard().0;

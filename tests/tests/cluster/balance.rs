@@ -53,7 +53,7 @@ async fn a_dry_run_returns_the_result_of_the_change_without_applying_it() -> Res
             .context("the dry run accepted an unsafe drain")?;
         ensure!(refused.message().contains("add a node first"), "{refused:?}");
         // An invalid `kv-dry-run` value is refused, and so is a dry run of an RPC that does not support it.
-        let deletion = pb::DeleteKeyspaceRequest { name: "default".into() };
+        let deletion = pb::DeleteKeyspaceRequest { name: "default".into(), ..Default::default() };
         let refused = admin
             .service()
             .delete_keyspace(dry_run(deletion, "true"))

@@ -14,7 +14,9 @@ use kv_backup::progress::Progress;
 use kv_backup::restore::{self, restore};
 use kv_backup::target::Target;
 use kv_client::Keyspace;
-use kv_tests::clients::kvctl;
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::v1::{DeleteRangeRequest, ScanRequest, Session};
+use kv_tests::clients::{kvctl, raw};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tier::HANG_TIMEOUT;
@@ -74,6 +76,30 @@ async fn a_scan_with_stale_routes_reads_the_new_keyspace_unless_it_reads_a_snaps
     ensure!(ranged.scan().within(range).count().await? == 1);
     let error = snapshot.scan().page(None).await.err().context("the snapshot scan has succeeded")?;
     ensure!(error.to_string().contains("deleted and created again during the scan"), "{error}");
+    cluster.finish().await
+}
+
+/// The keyspace `default` has the same id in every cluster, and after it is created again.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cursor_is_refused_in_another_cluster_and_in_the_next_keyspace_with_its_id() -> Result<()> {
+    let (cluster, rebuilt) = tokio::try_join!(single_node(), single_node())?;
+    cluster.client().await?.batch().put("a", "v").put("b", "v").await?;
+    let mut kv = raw::kv(&cluster.node(1).address()).await?;
+    let mut scan = ScanRequest { header: raw::header(), page_size: 1, ..Default::default() };
+    scan.cursor = kv.scan(scan.clone()).await?.into_inner().cursor;
+    ensure!(kv.scan(scan.clone()).await?.into_inner().entries.len() == 1);
+    // With a session, the first step of a deletion only lists its keys.
+    let mut deletion = DeleteRangeRequest { header: raw::header(), all: true, ..Default::default() };
+    deletion.header.get_or_insert_default().session =
+        Some(Session { client_id: vec![1; 16].into(), sequence: 1, lowest_unfinished: 0 });
+    deletion.cursor = kv.delete_range(deletion.clone()).await?.into_inner().cursor;
+
+    kvctl::recreate_keyspace(&cluster.endpoints(), "default").await?;
+    for mut kv in [raw::kv(&rebuilt.node(1).address()).await?, kv] {
+        ensure!(raw::refusal(kv.scan(scan.clone()).await)? == ServiceError::CursorMismatch);
+        ensure!(raw::refusal(kv.delete_range(deletion.clone()).await)? == ServiceError::CursorMismatch);
+    }
+    rebuilt.finish().await?;
     cluster.finish().await
 }
 

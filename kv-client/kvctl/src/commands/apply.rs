@@ -126,7 +126,10 @@ impl Context {
         self.compare_passwords(&manifest, &mut state).await?;
         let dry_run = self.placement(DryRun { dry_run: true }).await?;
         let mut problems = validate::canonicalize_settings(&dry_run, &mut manifest, &state).await?;
-        let changes = plan::plan(&manifest, &state, args.prune, &mut problems);
+        let mut changes = plan::plan(&manifest, &state, args.prune, &mut problems);
+        for change in &mut changes {
+            change.keyspace = state.identities.get(&change.id).copied();
+        }
         problems.extend(validate::rehearse(&dry_run, &manifest, &state, &changes).await?);
         problem::refuse_any(&name, problems)?;
         Ok((manifest, changes))

@@ -314,6 +314,7 @@ impl AdminService for AdminApi {
         request: Request<DeleteKeyspaceRequest>,
     ) -> Result<Response<DeleteKeyspaceResponse>, Status> {
         let decide = |records: &Records, message: &DeleteKeyspaceRequest| {
+            keyspaces::check_identity(records, &message.name, message.keyspace_id, message.generation)?;
             let (change, keyspace) = keyspaces::delete(records, &message.name)?;
             Ok((change, DeleteKeyspaceResponse { keyspace: Some(keyspace) }))
         };
@@ -332,7 +333,9 @@ impl AdminService for AdminApi {
             self.audit_refusal(&request, checked).await?;
         }
         let decide = |records: &Records, message: &UpdateKeyspaceRequest| {
-            let (change, keyspace) = keyspaces::update(records, message, now_ms())?;
+            keyspaces::check_identity(records, &message.name, message.keyspace_id, message.generation)?;
+            let changes = UpdateKeyspaceRequest { keyspace_id: None, generation: None, ..message.clone() };
+            let (change, keyspace) = keyspaces::update(records, &changes, now_ms())?;
             Ok((change, UpdateKeyspaceResponse { keyspace: Some(keyspace) }))
         };
         if request.get_ref().pause_for_keyspace_id.is_some() {

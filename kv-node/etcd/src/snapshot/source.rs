@@ -84,9 +84,10 @@ impl Source {
 
     fn change_pin(&self, change: PinChange) -> impl Future<Output = ()> + Send + use<> {
         let node = Arc::clone(&self.shard.node);
+        let store = self.shard.identity;
         let id = self.pin_id;
         async move {
-            if let Err(error) = node.pin(id, change, LEADER_TIMEOUT).await {
+            if let Err(error) = node.pin(store, id, change, LEADER_TIMEOUT).await {
                 tracing::debug!(%error, ?change, "cannot change the pin of an etcd snapshot");
             }
         }

@@ -153,7 +153,7 @@ impl Node for ScriptedNode {
         self.identity()
     }
 
-    async fn follow_up(&self, call: Call, _: Duration) -> Result<Reply, ServiceError> {
+    async fn follow_up(&self, _: Identity, call: Call, _: Duration) -> Result<Reply, ServiceError> {
         let result = self.state.lock().serve(&call);
         tokio::time::sleep(CALL_LATENCY).await;
         result
@@ -171,7 +171,7 @@ impl Node for ScriptedNode {
         Duration::from_secs(1)
     }
 
-    async fn pin(&self, _: u64, _: crate::node::PinChange, _: Duration) -> Result<(), ServiceError> {
+    async fn pin(&self, _: Identity, _: u64, _: crate::node::PinChange, _: Duration) -> Result<(), ServiceError> {
         Ok(())
     }
 
@@ -196,7 +196,7 @@ impl Node for ScriptedNode {
 impl Caller for ScriptedNode {
     async fn call(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
         self.check(Verb::Read, None, None)?;
-        self.follow_up(call, timeout).await
+        self.follow_up(self.identity()?, call, timeout).await
     }
 
     fn check(&self, _: Verb, _: Option<Selection<'_>>, _: Option<&str>) -> Result<(), ServiceError> {

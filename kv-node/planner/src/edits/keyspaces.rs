@@ -4,6 +4,7 @@ mod settings_check;
 mod replacement;
 mod etcd;
 mod failover;
+mod identity;
 
 use bytes::Bytes;
 use kv_node_base::refusals::refused;
@@ -24,6 +25,7 @@ use kv_proto::pb::admin::v1::{
 use kv_proto::{placement, redis_rows};
 
 pub use self::failover::check_fast_failover;
+pub use self::identity::check_identity;
 pub use self::settings_check::{check_create, check_request, check_update};
 use super::backups::initial_retention_seconds;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};

@@ -68,7 +68,7 @@ fn unsubscribe(Session { shared, client }: &Session, args: Args<'_>) -> Result<R
 pub(crate) fn publication(mut args: Args<'_>) -> Result<Publication> {
     let channel = args.take()?.clone();
     let payload = args.take()?.clone();
-    let message = Publication { channel, payload, is_sharded: kind(&args) == SubscriptionKind::Shard };
+    let message = Publication { channel, payload, is_sharded: kind(&args) == SubscriptionKind::Shard, keyspace_id: 0 };
     if weight(&message) > RELAY_BYTES_MAX {
         return Err(error("ERR string exceeds maximum allowed size (4 MiB for a message with its channel)"));
     }

@@ -52,6 +52,8 @@ use crate::version::RedisVersion;
 pub struct Context {
     /// The database number, as in SELECT.
     pub database: u32,
+    /// The id of the database's keyspace, which notifications carry.
+    pub keyspace_id: u32,
     /// Unix time in milliseconds. All commands of the round see the same time.
     pub now: u64,
     /// The value of `notify-keyspace-events`.

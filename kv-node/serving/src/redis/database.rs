@@ -1,7 +1,8 @@
 //! Opens the keyspace behind a Redis database, and reads and writes its rows with ordinary gets, scans and batches. The
 //! requests run with the node's permissions and are retried until a deadline.
 //!
-//! Invariants: all attempts of a batch share one session; a batch fails with an unknown outcome if any attempt had one.
+//! Invariants: all attempts of a batch share one session; a batch fails with an unknown outcome if any attempt had one;
+//! a job runs only in the keyspace for which it was admitted, and all requests of an open database go to one keyspace.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +13,11 @@ use futures::future::{BoxFuture, join_all};
 use kv_client::latest::{LocalRetry, RetryPolicy, WriteSequencer};
 use kv_memory::{Class, Owner};
 use kv_node_base::refusals::refused;
+use kv_node_catalog::CatalogView;
+use kv_node_catalog::view::serves;
 use kv_node_state::errors::internal;
 use kv_node_state::node::NodeShared;
-use kv_node_state::router::{Space, creating};
+use kv_node_state::router::{Space, creating, replaced};
 use kv_node_state::security::access::caller::Caller;
 use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_node_state::timeouts::grpc_timeout;
@@ -23,15 +26,17 @@ use kv_proto::ids::ShardId;
 use kv_proto::keys::{self, Layout};
 use kv_proto::levels::{REDIS, STAGED_TRANSACTIONS};
 use kv_proto::limits::KEY_BYTES_MAX;
+use kv_proto::pb::redis::v1::Job;
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::write_operation::Operation;
-use kv_proto::pb::v1::{self as pb, RequestHeader};
+use kv_proto::pb::v1::{self as pb, KeyspaceIdentity, RequestHeader};
 use kv_proto::redis_rows::BlockingSetting;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::Replica;
+use kv_values::round::JobBatch;
 use kv_values::rows::{Among, Batch, Edit, Fence, Position, Row, keyspace};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -112,14 +117,28 @@ impl Databases {
         Err(refused(format!("keyspace {:?} {why}", header.keyspace)))
     }
 
-    /// Opens a database, and creates its keyspace on first use.
-    pub(super) async fn open(&self, database: u32, until: Instant) -> Result<Database, ServiceError> {
+    /// Opens a database for these jobs, and creates its keyspace on first use.
+    pub(super) async fn open(
+        &self,
+        database: u32,
+        job_batches: &[Arc<JobBatch>],
+        until: Instant,
+    ) -> Result<Database, ServiceError> {
         check_level(self.shared())?;
         let name = keyspace(database);
+        let check = |current| {
+            let view = self.shared().view.load();
+            job_batches.iter().try_for_each(|job_batch| check_admitted(&view, current, &job_batch.jobs))
+        };
         let space = match self.space(name.clone()) {
-            Err(ServiceError::KeyspaceNotFound { .. }) => self.create(&name).boxed().await?,
+            Err(ServiceError::KeyspaceNotFound { .. }) => {
+                // A job of a deleted keyspace must not create it again.
+                check(KeyspaceIdentity::ABSENT)?;
+                self.create(&name).boxed().await?
+            }
             found => found?,
         };
+        check(space.identity())?;
         self.open_space(name, space, until)
     }
 
@@ -136,7 +155,7 @@ impl Databases {
             tasks: self.tasks.clone(),
             name,
             space,
-            cipher: self.shared().cipher(space.id.0)?,
+            cipher: self.shared().cipher_for(&space)?,
             until,
             conflicts: 0,
             uses_disk_reserve: false,
@@ -155,6 +174,27 @@ impl Databases {
     fn shared(&self) -> &Arc<NodeShared> {
         self.server.shared()
     }
+}
+
+/// Fails unless all jobs were admitted for the keyspace `current`.
+///
+/// A job for a missing database has only the grants for all keyspaces, and was neither audited nor charged to a tenant. It
+/// may therefore run in a keyspace without a policy, such as the one that it creates.
+pub(super) fn check_admitted<'j>(
+    view: &CatalogView,
+    current: KeyspaceIdentity,
+    jobs: impl IntoIterator<Item = &'j Job>,
+) -> Result<(), ServiceError> {
+    let is_current = |admitted: KeyspaceIdentity| {
+        admitted == current || (admitted == KeyspaceIdentity::ABSENT && view.policies().of(current.id).is_none())
+    };
+    if jobs.into_iter().filter_map(|job| job.keyspace).all(is_current) { Ok(()) } else { Err(replaced()) }
+}
+
+/// Like [`check_admitted`], for the keyspace that serves the database now.
+pub(super) fn check_current(shared: &NodeShared, database: u32, jobs: &[Job]) -> Result<(), ServiceError> {
+    let view = shared.view.load();
+    check_admitted(&view, view.redis_keyspace(database), jobs)
 }
 
 /// Fails unless the cluster's feature level allows Redis commands.
@@ -182,6 +222,13 @@ impl Drop for PinnedSnapshot {
 }
 
 impl Database {
+    /// Returns whether the keyspace has been deleted or replaced since it was opened, so that no retry can succeed.
+    pub(super) fn is_gone(&self) -> bool {
+        let view = self.server.shared().view.load();
+        view.version() != self.space.catalog_version
+            && view.keyspace(&self.name).is_none_or(|now| !serves(now) || now.identity() != self.space.identity())
+    }
+
     /// Takes a snapshot of the database, which stays readable for at most [`COMMAND_TIMEOUT`]. Returns `None` if that
     /// fails.
     pub(super) async fn take_snapshot(&self) -> Option<PinnedSnapshot> {
@@ -307,6 +354,7 @@ impl Database {
         let time_left = until.saturating_duration_since(Instant::now());
         RequestHeader {
             keyspace: self.name.clone(),
+            keyspace_identity: Some(self.space.identity()),
             uses_disk_reserve: self.uses_disk_reserve,
             timeout_ms: time_left.clamp(RETRY_POLICY.backoff, ATTEMPT_TIMEOUT).as_millis() as u32,
             reserve: if self.conflicts > 0 { self.owner } else { 0 },
@@ -364,7 +412,7 @@ impl Database {
                 sleep(pause).await;
             }
             // After a long pause of the process, the shard may have forgotten the session.
-            if pause.is_none() || Instant::now() >= until {
+            if pause.is_none() || Instant::now() >= until || self.is_gone() {
                 return Err(if retry.outcome() == Outcome::Unknown { unknown(&error) } else { error });
             }
         }

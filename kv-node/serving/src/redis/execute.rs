@@ -129,6 +129,7 @@ impl Executor {
     fn context(&self, queue_id: ShardQueueId, database: &Database) -> Context {
         Context {
             database: queue_id.database,
+            keyspace_id: database.space.id.0,
             notifications: notifications(self.shared()),
             redis_version: announced_version(self.shared()),
             uses_old_formats: self.shared().host.context().level() < LARGE_REDIS,

@@ -62,8 +62,9 @@ impl Redis {
                 let Some(key) = keys::decode(Layout::Hash, &row.key).and_then(|key| user_key(&key)) else { continue };
                 frontend.count_expired_keys(usize::from(!row.is_emptied));
                 let events = if row.is_emptied { EMPTIED } else { EXPIRED };
-                publications
-                    .extend(events.iter().flat_map(|event| Effects::notifications(flags, database, *event, &key)));
+                publications.extend(
+                    events.iter().flat_map(|event| Effects::notifications(flags, database, space.id.0, *event, &key)),
+                );
             }
             frontend.publish(publications);
         }

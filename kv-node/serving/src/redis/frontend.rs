@@ -147,7 +147,7 @@ impl Node for NodeAdapter {
     fn changed_keys(&self, database: u32, creates: bool) -> BoxStream<'static, Vec<Bytes>> {
         let redis = Arc::clone(&self.redis);
         let start = async move {
-            if creates && redis.databases.open(database, Instant::now() + COMMAND_TIMEOUT).await.is_err() {
+            if creates && redis.databases.open(database, &[], Instant::now() + COMMAND_TIMEOUT).await.is_err() {
                 return stream::empty().boxed();
             }
             // Every change of a value rewrites its head, so pages need not be watched.
@@ -183,7 +183,7 @@ impl Node for NodeAdapter {
     }
 
     async fn slots(&self) -> Result<Vec<ShardSlots>, ServiceError> {
-        let space = self.redis.databases.open(0, Instant::now() + COMMAND_TIMEOUT).await?.space;
+        let space = self.redis.databases.open(0, &[], Instant::now() + COMMAND_TIMEOUT).await?.space;
         let shards = self.redis.shared().view.load().shards_of(space.id);
         let ends = shards.iter().skip(1).map(|next| first_slot(next)).chain([SLOTS]);
         let locator = &self.redis.shared().locator;
@@ -218,6 +218,10 @@ impl Node for NodeAdapter {
 
     fn databases(&self) -> Vec<u32> {
         (0..DATABASES).filter(|database| self.redis.databases.space(keyspace(*database)).is_ok()).collect()
+    }
+
+    fn keyspace_id(&self, database: u32) -> u32 {
+        self.redis.shared().view.load().redis_keyspace(database).id
     }
 
     fn is_standby(&self, database: u32) -> bool {

@@ -152,7 +152,7 @@ impl Redis {
     /// Reads some heads. Returns `None` if the replica cannot be read now.
     async fn search_step(&self, shard: &LocalShard, from: Bytes) -> Option<Step> {
         let keyspace = shard.space.id;
-        let cipher = self.shared().cipher(keyspace.0).ok()?;
+        let cipher = self.shared().cipher_for(&shard.space).ok()?;
         let view = shard.replica.read(ReadMode::Stale { max_staleness: None }).await.ok()?.without_caching();
         let view = if from.is_empty() { view } else { view.without_recent_writes() };
         spawn_blocking(move || read_heads(view, keyspace, cipher.as_deref(), from)).await.ok()?.ok()

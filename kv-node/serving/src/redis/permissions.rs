@@ -1,10 +1,11 @@
 //! Authorization, quotas and auditing for Redis jobs.
 //!
 //! A job carries the caller's permitted key ranges to the node that evaluates it, because the keys that it accesses are
-//! known only once it runs.
+//! known only once it runs. It also carries the identity of the keyspace to which they apply.
 
 use std::net::IpAddr;
 
+use kv_node_catalog::CatalogView;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_node_state::security::audit::actor::Actor;
 use kv_node_state::security::audit::chain::Event;
@@ -21,6 +22,7 @@ use kv_values::spec::{Flag, Spec};
 
 use super::Redis;
 use super::audit::job_audit;
+use super::database::check_admitted;
 use crate::serve::RequestUsage;
 
 /// Splits Redis's `NOPERM ... to access the 'KEY' key` into the text before the key, and the key. The error may come from
@@ -33,12 +35,27 @@ fn split_denied_key(error: &str) -> Option<(&str, &str)> {
 impl Redis {
     /// Returns the caller's permitted key ranges in a database, or `None` if it is unrestricted. Fails if it has none.
     pub fn permissions(&self, caller: &Caller, database: u32) -> Result<Option<Rights>, ServiceError> {
+        self.permissions_in(&self.shared().view.load(), caller, database)
+    }
+
+    /// Attaches the caller's permitted key ranges to a job, and binds the job to the keyspace to which they apply.
+    pub fn authorize(&self, caller: &Caller, database: u32, job: &mut Job) -> Result<(), ServiceError> {
         let view = self.shared().view.load();
-        let permissions = self.shared().authenticate(caller, &view)?;
+        job.rights = self.permissions_in(&view, caller, database)?;
+        job.keyspace = Some(view.redis_keyspace(database));
+        Ok(())
+    }
+
+    fn permissions_in(
+        &self,
+        view: &CatalogView,
+        caller: &Caller,
+        database: u32,
+    ) -> Result<Option<Rights>, ServiceError> {
+        let permissions = self.shared().authenticate(caller, view)?;
         let CallerPermissions::Bound(principal) = &permissions else { return Ok(None) };
-        let name = keyspace(database);
         // No keyspace has ID 0, so only grants for all keyspaces apply to a database that does not exist yet.
-        let id = view.keyspace(&name).map_or(0, |keyspace| keyspace.keyspace_id);
+        let id = view.redis_keyspace(database).id;
         let [read, write] = [Verb::Read, Verb::Write].map(|verb| {
             let ranges = principal.rights.ranges(verb, id).iter();
             ranges.map(|range| UserRange { start: range.start().clone(), end: range.end().clone() }).collect::<Vec<_>>()
@@ -46,7 +63,7 @@ impl Redis {
         if read.is_empty() && write.is_empty() {
             return Err(ServiceError::PermissionDenied {
                 who: permissions.name(),
-                what: format!("use keyspace {name:?}"),
+                what: format!("use keyspace {:?}", keyspace(database)),
             });
         }
         Ok(Some(Rights { read, write, user: principal.user.name.clone() }))
@@ -74,8 +91,9 @@ impl Redis {
         job: &mut Job,
     ) -> Result<(), ServiceError> {
         let view = self.shared().view.load();
-        let policy = || view.keyspace(&keyspace(database)).and_then(|own| view.policies().of(own.keyspace_id));
-        let Some(policy) = view.policies().is_any().then(policy).flatten() else {
+        let current = view.redis_keyspace(database);
+        check_admitted(&view, current, [&*job])?;
+        let Some(policy) = view.policies().of(current.id) else {
             return self.server.limit_caller(caller, &view);
         };
         let known = || job.commands.iter().filter_map(|command| Some((find(&command.words).ok()?, &command.words)));

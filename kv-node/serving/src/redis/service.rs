@@ -41,6 +41,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
+use super::database::check_current;
 use super::large_messages::{self, LargeMessages};
 use super::submit::{job_bytes, slot_of};
 use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, LARGE_REQUESTS_FACTOR, Redis, check_size, job_batch_expiry, unknown};
@@ -127,8 +128,8 @@ impl Api {
         let until = Instant::now() + timeout;
         let ExecuteRequest { header, database, commands } = request;
         let is_maintenance = validate::header_of(&header).maintenance;
-        let mut job =
-            Job { commands, is_transaction: true, rights: redis.permissions(caller, database)?, ..Job::default() };
+        let mut job = Job { commands, is_transaction: true, ..Job::default() };
+        redis.authorize(caller, database, &mut job)?;
         redis.admit(caller, address, database, &mut job)?;
         let bytes = job_bytes(&job);
         let class = if bytes > LARGE_REQUEST_BYTES { Class::RedisLarge } else { Class::RedisRequests };
@@ -172,7 +173,7 @@ impl Api {
             let is_repeatable = !writes && answer.publications.is_empty();
             let messages = std::mem::take(&mut answer.publications);
             match name.as_ref().filter(|_| !messages.is_empty()) {
-                Some(name) => self.publish_once(database, name, messages, until).await?,
+                Some(name) => self.publish_once(database, Arc::clone(&job_batch), name, messages, until).await?,
                 None => self.frontend.publish(messages),
             }
             let bytes = answer.reply.bytes();
@@ -195,6 +196,7 @@ impl Api {
     async fn publish_once(
         &self,
         database: u32,
+        job_batch: Arc<JobBatch>,
         name: &Bytes,
         messages: Vec<Publication>,
         until: Instant,
@@ -204,7 +206,7 @@ impl Api {
         let (done, published) = oneshot::channel();
         // A claim that commits must be followed by its messages, even if the client has stopped waiting.
         self.redis.tasks.spawn(async move {
-            drop(done.send(match claim_messages(&redis, database, &name, until).await {
+            drop(done.send(match claim_messages(&redis, database, job_batch, &name, until).await {
                 Ok(false) => Ok(()),
                 Err(error) if !refuses_all_claims(&error) => Err(unknown(&error)),
                 Ok(true) | Err(_) => {
@@ -219,8 +221,15 @@ impl Api {
 }
 
 /// Returns whether this attempt of a request has won the claim on its messages.
-async fn claim_messages(redis: &Redis, database: u32, name: &Bytes, until: Instant) -> Result<bool, ServiceError> {
-    let mut database = redis.databases.open(database, until.max(Instant::now() + COMMAND_TIMEOUT)).await?;
+async fn claim_messages(
+    redis: &Redis,
+    database: u32,
+    job_batch: Arc<JobBatch>,
+    name: &Bytes,
+    until: Instant,
+) -> Result<bool, ServiceError> {
+    let mut database =
+        redis.databases.open(database, &[job_batch], until.max(Instant::now() + COMMAND_TIMEOUT)).await?;
     let token = Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes());
     // The claim must last as long as the stored responses, which hold the messages.
     let retention_ms =
@@ -302,6 +311,8 @@ impl RedisPeerService for Api {
             )
             .into());
         }
+        // A round would refuse these jobs too, but together with those of other nodes.
+        check_current(self.redis.shared(), database, &jobs)?;
         let bytes = jobs.iter().map(job_bytes).sum();
         let _charge = if bytes > LARGE_REQUEST_BYTES {
             self.charge(Class::RedisForwarded, Owner::default(), bytes)?

@@ -83,7 +83,7 @@ pub(super) fn encode(
         && context.level() >= PATCHES
         && page_patches::is_patchable(&changes)
         // Two ciphertexts have nothing in common.
-        && matches!(call.shared.cipher(call.space.id.0), Ok(None))
+        && matches!(call.shared.cipher_for(&call.space), Ok(None))
         && let Ok(view) = context.data().view(call.shard.id())
     {
         page_patches::replace_puts(&mut changes.1, |key| view.get_recent(key), &mut deltas);

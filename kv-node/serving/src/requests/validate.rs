@@ -49,6 +49,7 @@ static NO_HEADER: RequestHeader = RequestHeader {
     maintenance: false,
     uses_disk_reserve: false,
     ingest: false,
+    keyspace_identity: None,
 };
 
 /// Returns the request's header, or an empty header if it has none.

@@ -1,19 +1,24 @@
 //! The order of the checks that a request passes on arrival.
 //!
+//! Invariants: the keyspace's name is resolved once, in the catalog that also authorizes the request and has its policy.
+//!
 //! Not here: the checks themselves (`lease_access`, `policy`, `memory`).
+
+use std::ops::ControlFlow;
 
 use kv_node_state::errors;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_node_state::security::access::denial::AccessError;
 use kv_node_state::timeouts::GrpcTimeout;
-use kv_proto::errors::Outcome;
+use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::ids::ShardId;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::pipeline_call::Request;
 use tokio::time::Instant;
 
 use super::policy::RateCharge;
 use super::queries::QueryOrigin;
-use super::{Admission, Server};
+use super::{Admission, AdmittedRequest, RequestFuture, Served, Server, cursor_origin, knows_more};
 use crate::requests;
 use crate::requests::lease_use::LeaseUse;
 
@@ -33,7 +38,13 @@ impl Server {
             // Forwarded requests skip the keyspace policy, so only nodes may mark a request as forwarded.
             requests::header_mut(request).hops = 0;
         }
-        let (permissions, lease_check) = self.permit(caller, &view, request)?;
+        let space = self.shared.routing(&view).space(requests::header(request));
+        // Only an authenticated caller learns whether the keyspace exists.
+        let (permissions, lease_check) = self.permit(caller, &view, space.as_ref(), request)?;
+        let space = space?;
+        if let Some(cursor) = cursor_origin::of_request(request) {
+            cursor_origin::remove(cursor, self.shared.cluster_id(), space.generation)?;
+        }
         if let CallerPermissions::Bound(principal) = &permissions {
             requests::mix_session(request, &principal.mask);
         }
@@ -48,8 +59,8 @@ impl Server {
         let leases = LeaseUse::of(request).filter(|_| *caller != Caller::Node);
         let uses_leases = leases.is_some();
         let rate_charge = leases
-            .map_or(RateCharge::RateLimits, |used| self.take_renewal_allowance(&permissions, &view, request, &used));
-        let cipher = self.apply_policy(caller, &view, request, rate_charge)?;
+            .map_or(RateCharge::RateLimits, |used| self.take_renewal_allowance(&permissions, space.id, request, &used));
+        let cipher = self.apply_policy(caller, &view, &space, request, rate_charge)?;
         if cipher.is_some() {
             // Encryption makes values longer, and other nodes validate the longer form.
             requests::check(request, self.shared.cluster_id(), grpc)?;
@@ -60,12 +71,47 @@ impl Server {
             || matches!(caller, Caller::Operator | Caller::User(_)) && permissions.may(Verb::Operate, "").is_ok();
         // The etcd frontend has already charged its requests.
         let bytes = if is_from_etcd_frontend { 0 } else { cost as usize };
-        let permit = self.charge_request(request, bytes, is_administrator)?;
+        let permit = self.charge_request(request, space.tenant, bytes, is_administrator)?;
         // The margin for sending the response may have used up the whole timeout.
         if timeout.is_zero() {
             return Err(errors::deadline("queue", Outcome::NotApplied).into());
         }
-        let origin = QueryOrigin::new(caller, permissions, cost);
-        Ok(Admission { permit, cipher, lease_check, uses_leases, origin, deadline: arrived + timeout })
+        let origin = QueryOrigin::new(caller, permissions, space.id, cost);
+        Ok(Admission { permit, space, cipher, lease_check, uses_leases, origin, deadline: arrived + timeout })
+    }
+
+    /// Fails a request that was not admitted. If it names a shard that this node has yet to learn of, it instead waits for
+    /// a newer catalog, and is admitted by that one.
+    #[cold]
+    pub(super) fn refuse_or_wait(
+        &self,
+        caller: &Caller,
+        mut request: Box<Request>,
+        grpc: GrpcTimeout,
+        arrived: Instant,
+        error: AccessError,
+    ) -> ControlFlow<Served, RequestFuture<'_>> {
+        let view = self.shared.view.load();
+        let header = requests::header(&request);
+        // Admission fails with this error before it changes the request's session or values.
+        let lags = matches!(error, AccessError::Other(ServiceError::ShardNotFound { .. }))
+            && knows_more(header, &view)
+            && !view.is_gone(ShardId(header.shard_id));
+        let charge = || self.charge_request(&request, 0, requests::cost(&request) as usize, || false).ok();
+        let Some(permit) = lags.then(charge).flatten() else {
+            return ControlFlow::Break(self.not_admitted(&request, arrived, error));
+        };
+        let known = view.version();
+        let deadline = arrived + self.validate(&request, grpc).unwrap_or_default();
+        let caller = caller.clone();
+        ControlFlow::Continue(Box::pin(async move {
+            self.catch_up(known, deadline).await;
+            drop(permit);
+            let admission = match self.admit(&caller, &mut request, grpc, arrived) {
+                Ok(admission) => admission,
+                Err(error) => return self.not_admitted(&request, arrived, error),
+            };
+            self.dispatch(AdmittedRequest { request, arrived, held_until: None, admission }, Vec::new()).await
+        }))
     }
 }

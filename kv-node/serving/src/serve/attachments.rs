@@ -37,7 +37,7 @@ impl Server {
             let keyspace = call.catalog.keyspace_by_id(call.space.id).ok_or_else(range_changed)?;
             let header = RequestHeader { keyspace: keyspace.name.clone(), ..RequestHeader::default() };
             let request = Request::Get(GetRequest { header: Some(header), key: lease.key(), read: None });
-            let response = self.execute(&request, call.deadline, Vec::new()).await?;
+            let response = self.execute(&request, &call.space, call.deadline).await?;
             Ok(matches!(response, Response::Get(get) if get.entry.is_some()))
         })
     }

@@ -207,7 +207,7 @@ impl Server {
     async fn try_counter_round(&self, round: &mut Vec<QueuedWrite>) -> Result<(), ServiceError> {
         let Some(last) = round.iter().max_by_key(|write| write.deadline) else { return Ok(()) };
         requests::refuse_redis(&last.target.view, &last.target.space, "INCRBY or a script")?;
-        let cipher = self.shared.cipher(last.target.space.id.0)?;
+        let cipher = self.shared.cipher_for(&last.target.space)?;
         let cipher = cipher.as_deref();
         let mut chain = Chain::new(cipher, read_all(&self.local(&last.target, last.deadline), round, cipher).await);
         let mut results = ProposeResults::default();

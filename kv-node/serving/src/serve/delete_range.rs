@@ -32,24 +32,25 @@ impl Server {
     pub(super) async fn delete_range(
         &self,
         request: &DeleteRangeRequest,
+        space: &Space,
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         let view = self.shared.view.load_full();
         local::check_level(&self.shared, &view, RANGE_CALLS)?;
         let header = validate::header_of(&request.header);
-        let space = self.shared.routing(&view).space(header)?;
+        let space = self.shared.routing(&view).confirm(space, header)?;
         let level = self.shared.host.context().level();
         let mut deletion = Deletion::new(request, space, level, |range| view.shards_in(range).len(), rand::random())?;
         let may_delete = header.session.is_none() || deletion.phase() != Phase::List;
-        let listed_at = self.list_for_deletion(&mut deletion, space, deadline).await?;
+        let listed_at = self.list_for_deletion(&mut deletion, &space, deadline).await?;
         let mut response = DeleteRangeResponse::default();
         match deletion.phase() {
             Phase::Delete if request.dry_run => {
                 response.deleted = deletion.batch_keys();
                 deletion.deleted();
             }
-            Phase::Delete if may_delete => response = self.delete_listed(&mut deletion, deadline).await?,
-            Phase::Tombstone if may_delete => response = self.send_tombstone(&mut deletion, deadline).await?,
+            Phase::Delete if may_delete => response = self.delete_listed(&mut deletion, &space, deadline).await?,
+            Phase::Tombstone if may_delete => response = self.send_tombstone(&mut deletion, &space, deadline).await?,
             Phase::List | Phase::Delete | Phase::Tombstone | Phase::Done => {}
         }
         let timestamp = response.header.map_or(listed_at, |header| header.timestamp);
@@ -65,14 +66,14 @@ impl Server {
     async fn list_for_deletion(
         &self,
         deletion: &mut Deletion<'_>,
-        space: Space,
+        space: &Space,
         deadline: Instant,
     ) -> Result<u64, ServiceError> {
         let until = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 3;
         let mut seen = 0;
         while deletion.phase() == Phase::List {
             let scan = Request::Scan(deletion.scan());
-            let Response::Scan(page) = Box::pin(self.execute(&scan, deadline, Vec::new())).await? else {
+            let Response::Scan(page) = Box::pin(self.execute(&scan, space, deadline)).await? else {
                 return Err(internal("a scan had a response of another kind", Outcome::NotApplied));
             };
             seen = seen.max(page.header.map_or(0, |header| header.timestamp));
@@ -93,7 +94,7 @@ impl Server {
     async fn confirm_user_keys(
         &self,
         header: &RequestHeader,
-        space: Space,
+        space: &Space,
         entries: &[KeyValue],
         deadline: Instant,
     ) -> Result<BTreeSet<Bytes>, ServiceError> {
@@ -118,14 +119,14 @@ impl Server {
     async fn read_decrypted(
         &self,
         header: &RequestHeader,
-        space: Space,
+        space: &Space,
         key: Bytes,
         deadline: Instant,
     ) -> Result<Option<KeyValue>, ServiceError> {
         let get =
             Request::Get(GetRequest { header: Some(RequestHeader { reserve: 0, ..header.clone() }), key, read: None });
-        let mut response = Box::pin(self.execute(&get, deadline, Vec::new())).await?;
-        if let Some(cipher) = self.shared.cipher(space.id.0)? {
+        let mut response = Box::pin(self.execute(&get, space, deadline)).await?;
+        if let Some(cipher) = self.shared.cipher_for(space)? {
             encryption::decrypt(&mut response, &cipher)?;
         }
         let Response::Get(found) = response else {
@@ -137,11 +138,12 @@ impl Server {
     async fn delete_listed(
         &self,
         deletion: &mut Deletion<'_>,
+        space: &Space,
         deadline: Instant,
     ) -> Result<DeleteRangeResponse, ServiceError> {
         let batch = Request::BatchWrite(deletion.batch());
         let mut response = DeleteRangeResponse::default();
-        match Box::pin(self.execute(&batch, deadline, Vec::new())).await {
+        match Box::pin(self.execute(&batch, space, deadline)).await {
             Ok(Response::BatchWrite(written)) if written.succeeded => {
                 // The shards' counts are inexact for a retry after a split or merge. Conditions make them unnecessary.
                 let listed = deletion.batch_keys();
@@ -161,10 +163,11 @@ impl Server {
     async fn send_tombstone(
         &self,
         deletion: &mut Deletion<'_>,
+        space: &Space,
         deadline: Instant,
     ) -> Result<DeleteRangeResponse, ServiceError> {
         let tombstone = Request::DeleteRange(deletion.tombstone()?);
-        let Response::DeleteRange(written) = Box::pin(self.execute(&tombstone, deadline, Vec::new())).await? else {
+        let Response::DeleteRange(written) = Box::pin(self.execute(&tombstone, space, deadline)).await? else {
             return Err(internal("a tombstone had a response of another kind", Outcome::Unknown));
         };
         deletion.committed(written.commit_timestamp);

@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use kv_etcd::node::PinChange;
+use kv_node_catalog::view::serves;
 use kv_node_state::errors::internal;
+use kv_node_state::router::Space;
 use kv_node_state::security::access::caller::Caller;
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
@@ -45,15 +47,41 @@ impl Server {
     }
 
     /// Serves a read that continues a request which [`Server::etcd_call`] has authorized, or polls for events.
-    pub async fn etcd_follow_up(&self, keyspace: &str, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
+    pub async fn etcd_follow_up(
+        &self,
+        keyspace: &str,
+        store_id: u32,
+        call: Call,
+        timeout: Duration,
+    ) -> Result<Reply, ServiceError> {
+        self.execute_etcd(keyspace, &self.resolve_store(keyspace, store_id)?, call, timeout).await
+    }
+
+    /// Finds the keyspace that holds the store in which a request or stream began. A restore may have replaced the first.
+    fn resolve_store(&self, name: &str, store_id: u32) -> Result<Space, ServiceError> {
+        let view = self.shared.view.load();
+        let keyspace = view.keyspace(name).filter(|keyspace| serves(keyspace) && keyspace.store_id() == store_id);
+        let keyspace = keyspace.ok_or_else(|| ServiceError::KeyspaceNotFound { name: name.to_owned() })?;
+        Ok(Space::of(keyspace, &view))
+    }
+
+    /// Executes a call that needs no admission.
+    pub(super) async fn execute_etcd(
+        &self,
+        keyspace: &str,
+        space: &Space,
+        call: Call,
+        timeout: Duration,
+    ) -> Result<Reply, ServiceError> {
         let deadline = Instant::now() + Duration::from_millis(timeout_ms(timeout).into());
-        reply(self.execute(&request(keyspace, call, timeout), deadline, Vec::new()).await?)
+        reply(self.execute(&request(keyspace, call, timeout), space, deadline).await?)
     }
 
     /// Changes the pin of a snapshot that [`Server::etcd_call`] has authorized.
     pub(crate) async fn etcd_pin(
         &self,
         keyspace: &str,
+        store_id: u32,
         id: u64,
         change: PinChange,
         timeout: Duration,
@@ -68,7 +96,7 @@ impl Server {
                 Request::ReleaseSnapshot(ReleaseSnapshotRequest { header, pin_id: id, ..Default::default() })
             }
         };
-        self.execute(&request, Instant::now() + timeout, Vec::new()).await.map(drop)
+        self.execute(&request, &self.resolve_store(keyspace, store_id)?, Instant::now() + timeout).await.map(drop)
     }
 }
 

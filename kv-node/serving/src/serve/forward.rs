@@ -1,7 +1,7 @@
 //! Forwards a request to another node, and learns from its refusals.
 //!
 //! Invariants: the session is unchanged, so a write that is sent twice is applied once; each hop reduces the timeout
-//! and increments the hop count.
+//! and increments the hop count; the request carries the identity of its keyspace, which the other node compares.
 //!
 //! Not here: choosing the target (`router`); the connection (kv-client).
 
@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kv_node_catalog::{LeaderRecord, ShardInfo};
 use kv_node_state::errors;
-use kv_node_state::router::no_leader;
+use kv_node_state::router::{Space, no_leader};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::NodeId;
-use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
+use kv_proto::pb::v1::{KeyspaceIdentity, RequestHeader};
 use tokio::time::Instant;
 
 use super::Server;
@@ -26,7 +26,7 @@ pub(super) struct RemoteTarget {
     pub(super) shard: Arc<ShardInfo>,
     pub(super) node: NodeId,
     pub(super) address: String,
-    pub(super) tenant: u32,
+    pub(super) space: Space,
 }
 
 /// Why a forwarded request failed.
@@ -45,7 +45,7 @@ impl Server {
         request: &Request,
         deadline: Instant,
     ) -> Result<Response, ForwardFailure> {
-        let RemoteTarget { shard, node, address, tenant } = target;
+        let RemoteTarget { shard, node, address, space } = target;
         let began = Instant::now();
         let is_write = requests::is_write(request);
         let has_session = requests::header(request).session.is_some();
@@ -53,13 +53,13 @@ impl Server {
         // The connection asks for the message only once it is open.
         let message = |cluster| {
             may_be_applied.store(is_write, Ordering::Relaxed);
-            onward(request.clone(), cluster, deadline)
+            onward(request.clone(), cluster, space.identity(), deadline)
         };
         let may_resend = || has_session || !may_be_applied.load(Ordering::Relaxed);
         let connection = self.shared.peers.connection(address);
         let answer = tokio::select! {
             biased;
-            answer = connection.call_for_tenant(*tenant, self.shared.cluster_id(), message, deadline) => Some(answer),
+            answer = connection.call_for_tenant(space.tenant, self.shared.cluster_id(), message, deadline) => Some(answer),
             () = self.shared.locator.superseded(shard.id(), *node, may_resend) => None,
         };
         let elapsed = began.elapsed();
@@ -107,9 +107,10 @@ fn moved(error: &ServiceError) -> bool {
 
 /// Updates a request's header for the next hop within `cluster`.
 #[must_use]
-fn onward(mut request: Request, cluster: String, deadline: Instant) -> Request {
+fn onward(mut request: Request, cluster: String, keyspace: KeyspaceIdentity, deadline: Instant) -> Request {
     let header = requests::header_mut(&mut request);
     header.cluster_id = cluster;
+    header.keyspace_identity = Some(keyspace);
     header.hops += 1;
     let left = deadline.saturating_duration_since(Instant::now()).as_millis();
     header.timeout_ms = u32::try_from(left).unwrap_or(u32::MAX).max(1);
@@ -129,9 +130,11 @@ mod tests {
         let session = Session { client_id: vec![1; 16].into(), sequence: 9, lowest_unfinished: 8 };
         let header = RequestHeader { timeout_ms: 60_000, session: Some(session.clone()), ..Default::default() };
         let put = Request::Put(PutRequest { header: Some(header), ..Default::default() });
-        let onward = onward(put, "ours".to_owned(), Instant::now() + Duration::from_secs(5));
+        let keyspace = KeyspaceIdentity { id: 2, generation: 7 };
+        let onward = onward(put, "ours".to_owned(), keyspace, Instant::now() + Duration::from_secs(5));
         let Request::Put(PutRequest { header: Some(header), .. }) = onward else { panic!("it is a put") };
         assert_eq!((header.hops, header.session, &*header.cluster_id), (1, Some(session), "ours"));
+        assert_eq!(header.keyspace_identity, Some(keyspace));
         assert!((4000..=5000).contains(&header.timeout_ms));
     }
 }

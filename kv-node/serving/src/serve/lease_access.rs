@@ -13,6 +13,7 @@ use kv_node_catalog::CatalogView;
 use kv_node_catalog::access::Principal;
 use kv_node_state::cluster::locator::LeaderSearch;
 use kv_node_state::errors::internal;
+use kv_node_state::router::Space;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions, NamedKeyspace};
 use kv_node_state::security::access::denial::AccessError;
 use kv_node_state::security::audit::actor::Actor;
@@ -30,7 +31,7 @@ use crate::requests::lease_access::{LeaseCheck, attached_keys, permit_operator, 
 use crate::requests::scan::page::counted;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::scan::{cursor, entries_max, needed_level};
-use crate::requests::{self, local, validate};
+use crate::requests::{self, local};
 
 /// Leases that are read concurrently for one write.
 const CONCURRENT_READS: usize = 64;
@@ -44,6 +45,7 @@ impl Server {
         &self,
         caller: &Caller,
         view: &CatalogView,
+        space: Result<&Space, &ServiceError>,
         request: &mut Request,
     ) -> Result<(CallerPermissions, Option<Box<LeaseCheck>>), AccessError> {
         let check_level = || local::check_level(&self.shared, view, LEASE_OWNERS);
@@ -55,7 +57,7 @@ impl Server {
                 }
                 return Ok((permissions, None));
             }
-            let space = self.shared.routing(view).space(requests::header(request))?;
+            let space = space.map_err(ServiceError::clone)?;
             let name = view.keyspace_by_id(space.id).map_or("", |keyspace| keyspace.name.as_str());
             let keyspace = NamedKeyspace { id: space.id.0, name };
             let mut check = permit_user(request, &permissions, keyspace, &check_level)?;
@@ -92,20 +94,21 @@ impl Server {
         &self,
         check: &LeaseCheck,
         request: &Request,
+        space: &Space,
         deadline: Instant,
         search: &mut LeaderSearch,
     ) -> Result<Response, ServiceError> {
         if let Request::Scan(scan) = request {
             local::check_level(&self.shared, &self.shared.view.load(), needed_level(scan))?;
-            let page = self.list(check, scan, deadline).await?;
+            let page = self.list(check, scan, space, deadline).await?;
             return Ok(Response::Scan(if scan.count_only { counted(page) } else { page }));
         }
         let mut request = Cow::Borrowed(request);
         if check.reads_leases() {
-            let owners = self.read_leases(check, deadline).await?;
+            let owners = self.read_leases(check, space, deadline).await?;
             check.check_owners(request.to_mut(), &owners, self.shared.view.load().access())?;
         }
-        let response = self.execute_in(search, &request, deadline).await?;
+        let response = self.execute_in(search, &request, space, deadline).await?;
         if let Response::Get(get) = &response {
             check.check_entries(get.entry.as_slice())?;
         } else if let Response::BatchGet(batch) = &response {
@@ -115,11 +118,16 @@ impl Server {
     }
 
     /// Reads the leases that a check depends on, and returns the owners that it needs.
-    async fn read_leases(&self, check: &LeaseCheck, deadline: Instant) -> Result<BTreeMap<LeaseId, u64>, ServiceError> {
+    async fn read_leases(
+        &self,
+        check: &LeaseCheck,
+        space: &Space,
+        deadline: Instant,
+    ) -> Result<BTreeMap<LeaseId, u64>, ServiceError> {
         let leases: Vec<LeaseId> = check.leases().into_iter().collect();
         let mut owners = BTreeMap::new();
         for leases in leases.chunks(CONCURRENT_READS) {
-            let reads: Vec<_> = leases.iter().map(|lease| self.read_lease(check, *lease, deadline)).collect();
+            let reads: Vec<_> = leases.iter().map(|lease| self.read_lease(check, *lease, space, deadline)).collect();
             let found = try_join_all(reads).await?;
             owners.extend(leases.iter().zip(found).filter_map(|(lease, owner)| Some((*lease, owner?))));
         }
@@ -132,11 +140,12 @@ impl Server {
         &self,
         check: &LeaseCheck,
         lease: LeaseId,
+        space: &Space,
         deadline: Instant,
     ) -> Result<Option<u64>, ServiceError> {
         if check.written_leases.contains(&lease) {
             let timeout = deadline.saturating_duration_since(Instant::now());
-            let reply = self.etcd_follow_up(&check.keyspace, check.probe(lease), timeout).await?;
+            let reply = self.execute_etcd(&check.keyspace, space, check.probe(lease), timeout).await?;
             if reply.refusal() == Refusal::LeaseDenied {
                 return Err(check.probe_denial(lease));
             }
@@ -146,7 +155,7 @@ impl Server {
         }
         let header = RequestHeader { keyspace: check.keyspace.clone(), ..RequestHeader::default() };
         let request = Request::Get(GetRequest { header: Some(header), key: lease.key(), read: None });
-        let Response::Get(found) = self.execute(&request, deadline, Vec::new()).await? else {
+        let Response::Get(found) = self.execute(&request, space, deadline).await? else {
             return Err(mismatched());
         };
         Ok(found.entry.and_then(|entry| entry.lease_owner))
@@ -158,15 +167,15 @@ impl Server {
         &self,
         check: &LeaseCheck,
         scan: &ScanRequest,
+        space: &Space,
         deadline: Instant,
     ) -> Result<ScanResponse, ServiceError> {
-        let space = self.shared.routing(&self.shared.view.load()).space(validate::header_of(&scan.header))?;
         let wanted = entries_max(scan);
         let mut next =
             ScanRequest { page_size: scan.page_size.max(LISTING_PAGE_MIN), count_only: false, ..scan.clone() };
         loop {
             let request = Request::Scan(next.clone());
-            let Response::Scan(mut page) = self.execute(&request, deadline, Vec::new()).await? else {
+            let Response::Scan(mut page) = self.execute(&request, space, deadline).await? else {
                 return Err(mismatched());
             };
             page.entries.retain(|entry| check.shows(entry));

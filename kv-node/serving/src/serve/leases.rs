@@ -112,6 +112,10 @@ impl Server {
             count += leases.len();
             let keyspace = view.shard(replica.shard()).and_then(|shard| view.keyspace_by_id(shard.keyspace()));
             let Some(keyspace) = keyspace else { continue };
+            // Other nodes refuse all reads of an erased tenant's keyspaces.
+            if view.policies().tenant(keyspace.tenant_id).is_some_and(|tenant| tenant.is_erased) {
+                continue;
+            }
             for lease in leases {
                 let key = keys::encode(keyspace.keyspace_id.into(), layout(keyspace), &lease.key());
                 if let Some(lease_shard) = view.shard_of_key(&key) {
@@ -156,7 +160,7 @@ impl Server {
         let header = RequestHeader { shard_id: lease_shard.0, ..RequestHeader::default() };
         let keys = leases.iter().map(|lease| lease.key()).collect();
         let request = Request::BatchGet(BatchGetRequest { header: Some(header), keys, read: None });
-        let Response::BatchGet(found) = self.execute(&request, Instant::now() + READ_TIMEOUT, Vec::new()).await? else {
+        let Response::BatchGet(found) = self.execute_by_shard(&request, Instant::now() + READ_TIMEOUT).await? else {
             return Err(internal("a batch get had a response of another kind", Outcome::NotApplied));
         };
         let alive: BTreeSet<LeaseId> = found.entries.iter().filter_map(|entry| LeaseId::of_key(&entry.key)).collect();

@@ -28,17 +28,18 @@ impl Server {
     pub(super) fn charge_request(
         &self,
         request: &Request,
+        tenant: u32,
         bytes: usize,
         is_administrator: impl FnOnce() -> bool,
     ) -> Result<Permit, ServiceError> {
         let admission = &self.shared.admission;
         let admitted = if requests::is_write(request) {
-            admission.admit(Class::Requests, bytes, || Owner { client: 0, ..self.memory_owner(request) })
+            admission.admit(Class::Requests, bytes, || Owner { tenant, client: 0 })
         } else {
-            admission.admit(Class::Queries, bytes, || self.memory_owner(request))
+            admission.admit(Class::Queries, bytes, || self.memory_owner(tenant))
         };
         admitted.or_else(|refused| {
-            let owner = Owner { client: 0, ..self.memory_owner(request) };
+            let owner = Owner { tenant, client: 0 };
             if is_administrator() {
                 admission.admit(Class::Priority, bytes, Owner::default)
             } else if requests::copies::is_renewal(request)
@@ -64,7 +65,7 @@ impl Server {
     #[inline]
     pub(super) fn charge_response(
         &self,
-        request: &Request,
+        call: &AdmittedRequest,
         response: &Response,
         memory: &mut Charge,
     ) -> Result<(), usize> {
@@ -73,8 +74,8 @@ impl Server {
         }
         let bytes = requests::response_bytes(response) + OVERHEAD_BYTES;
         if !memory.try_small(bytes) {
-            memory.set_owner(self.memory_owner(request));
-            if !is_repeatable(request, response) {
+            memory.set_owner(self.memory_owner(call.admission.space.tenant));
+            if !is_repeatable(&call.request, response) {
                 memory.set(bytes);
             } else if !memory.try_overdraw(bytes) {
                 return Err(bytes);
@@ -89,7 +90,7 @@ impl Server {
         Box::pin(async move {
             while timeout_at(call.admission.deadline, memory.resize(bytes)).await.is_ok() {
                 bytes = match self.attempt(&mut call, Vec::new()).await {
-                    Ok(response) => match self.charge_response(&call.request, &response, &mut memory) {
+                    Ok(response) => match self.charge_response(&call, &response, &mut memory) {
                         Ok(()) => return self.served(call, response, memory),
                         Err(bytes) => bytes,
                     },
@@ -103,10 +104,8 @@ impl Server {
         })
     }
 
-    /// Finds the owner of a request. Routing refuses a request whose keyspace is unknown.
-    fn memory_owner(&self, request: &Request) -> Owner {
-        let space = self.shared.routing(&self.shared.view.load()).space(requests::header(request));
-        Owner { tenant: space.map_or(0, |space| space.tenant), client: self.reader.unwrap_or(0) }
+    fn memory_owner(&self, tenant: u32) -> Owner {
+        Owner { tenant, client: self.reader.unwrap_or(0) }
     }
 }
 

@@ -3,7 +3,8 @@
 //!
 //! Invariants: the policy is applied once, by the node that the client contacted; values are encrypted before they are
 //! forwarded or proposed, and decrypted on their way back to the client; administrative calls do not pass here, so no
-//! limit blocks its own removal; a renewal within its lease's allowance counts toward no rate limit.
+//! limit blocks its own removal; a renewal within its lease's allowance counts toward no rate limit; a keyspace whose
+//! tenant is unknown stores no values.
 //!
 //! Not here: authentication and authorization (`security::access`).
 
@@ -12,10 +13,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_node_base::refusals::refused;
 use kv_node_base::time::now_ms;
 use kv_node_catalog::CatalogView;
 use kv_node_catalog::access::Principal;
 use kv_node_catalog::policies::Policy;
+use kv_node_state::node::shared::check_not_erased;
+use kv_node_state::router::Space;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_node_state::security::audit::actor::Actor;
 use kv_node_state::security::audit::chain::{ASKED, Event};
@@ -25,6 +29,7 @@ use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_node_state::security::tenants::quotas::RateDecision;
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::ServiceError;
+use kv_proto::ids::KeyspaceId;
 use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
@@ -86,11 +91,12 @@ impl Server {
         &self,
         caller: &Caller,
         view: &CatalogView,
+        space: &Space,
         request: &mut Request,
         rate_charge: RateCharge,
     ) -> Result<Option<Arc<TenantCipher>>, ServiceError> {
         let is_exempt = rate_charge == RateCharge::RenewalAllowance || self.is_repeated_read;
-        let Some((keyspace, policy)) = self.policy_of(view, request) else {
+        let Some(policy) = policy_to_apply(view, space, request)? else {
             return if is_exempt { Ok(None) } else { self.limit_caller(caller, view).map(|()| None) };
         };
         // An etcd snapshot is audited like a native one, which is a write because of its pin.
@@ -109,7 +115,7 @@ impl Server {
         if let Some(max_age) = policy.max_age.filter(|_| requests::header(request).link == 0) {
             max_age::limit_age(request, max_age, now_ms())?;
         }
-        let Some(cipher) = self.shared.cipher(keyspace)? else { return Ok(None) };
+        let Some(cipher) = self.shared.cipher_for(space)? else { return Ok(None) };
         encryption::encrypt(request, &cipher)?;
         Ok(Some(cipher))
     }
@@ -118,14 +124,14 @@ impl Server {
     pub(super) fn take_renewal_allowance(
         &self,
         permissions: &CallerPermissions,
-        view: &CatalogView,
+        keyspace: KeyspaceId,
         request: &Request,
         used: &LeaseUse<'_>,
     ) -> RateCharge {
         let Some(access) = used.access else { return RateCharge::RateLimits };
         let user = if let CallerPermissions::Bound(principal) = permissions { Some(&**principal) } else { None };
         let allowance = &self.shared.quotas.renewals;
-        match self.allowance_keys(user, view, request, used) {
+        match self.allowance_keys(user, keyspace, request, used) {
             Some(keys) if allowance.take(keys.client, &keys.leases, access, Instant::now()) => {
                 RateCharge::RenewalAllowance
             }
@@ -137,8 +143,7 @@ impl Server {
     /// set, so that existing leases are already recorded when an administrator adds one.
     pub(super) fn note_leases(&self, origin: &QueryOrigin, request: &Request, response: &Response) {
         let Some(used) = LeaseUse::of(request) else { return };
-        let view = self.shared.view.load();
-        let Some(keys) = self.allowance_keys(origin.user.as_deref(), &view, request, &used) else { return };
+        let Some(keys) = self.allowance_keys(origin.user.as_deref(), origin.keyspace, request, &used) else { return };
         let allowance = &self.shared.quotas.renewals;
         match used.liveness(response) {
             Liveness::Alive { ttl } => allowance.note_alive(keys.client, &keys.leases, ttl, Instant::now()),
@@ -146,33 +151,23 @@ impl Server {
         }
     }
 
-    /// Returns `None` for a forwarded request, and for an unknown keyspace.
+    /// Returns `None` for a forwarded request.
     fn allowance_keys(
         &self,
         user: Option<&Principal>,
-        view: &CatalogView,
+        keyspace: KeyspaceId,
         request: &Request,
         used: &LeaseUse<'_>,
     ) -> Option<AllowanceKeys> {
-        let header = Some(requests::header(request)).filter(|header| header.hops == 0)?;
-        let keyspace = self.shared.routing(view).space(header).ok()?.id.0;
-        let scope = (keyspace, user.map(|principal| principal.user.user_id));
+        if requests::header(request).hops > 0 {
+            return None;
+        }
+        let scope = (keyspace.0, user.map(|principal| principal.user.user_id));
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         Some(AllowanceKeys {
             client: hasher.hash_one((scope, self.client_address)),
             leases: used.leases.iter().map(|lease| hasher.hash_one((scope, lease))).collect(),
         })
-    }
-
-    /// Returns the id and the policy of the request's keyspace, if this node must apply one.
-    fn policy_of<'v>(&self, view: &'v CatalogView, request: &Request) -> Option<(u32, &'v Policy)> {
-        // The forwarding node has already applied the policy.
-        if !view.policies().is_any() || requests::header(request).hops > 0 {
-            return None;
-        }
-        // Routing handles a keyspace that this node does not know.
-        let keyspace = self.shared.routing(view).space(requests::header(request)).ok()?.id.0;
-        Some((keyspace, view.policies().of(keyspace)?))
     }
 
     /// Charges one operation to the rate limits of the caller's API key and user. The key goes first, so that its
@@ -233,6 +228,13 @@ impl Server {
     }
 
     fn spend(&self, policy: &Policy, used: &RequestUsage<'_>) -> Result<(), ServiceError> {
+        if policy.lacks_tenant && used.adds {
+            return Err(refused(format!(
+                "keyspace {:?} belongs to a deleted tenant, so new values would get neither its encryption nor its \
+                 quotas: run `kvctl keyspace update NAME --detach-tenant`",
+                policy.keyspace
+            )));
+        }
         let Some(tenant) = &policy.tenant else { return Ok(()) };
         let now = Instant::now();
         self.limit_tenant(tenant, now)?;
@@ -272,6 +274,31 @@ impl Server {
             Err(_) => self.shared.audit.summarize(actor.trail, Repeatable::OverLimit, event),
         }
     }
+}
+
+/// Returns the policy of the request's keyspace, unless it has none or a forwarding node has applied it. That node may
+/// have missed the tenant's erasure and still have its keys, so it gets no values then.
+#[inline]
+fn policy_to_apply<'v>(
+    view: &'v CatalogView,
+    space: &Space,
+    request: &Request,
+) -> Result<Option<&'v Policy>, ServiceError> {
+    if !view.policies().is_any() {
+        return Ok(None);
+    }
+    let header = requests::header(request);
+    if header.hops == 0 {
+        return Ok(view.policies().of(space.id.0));
+    }
+    // Prepared transactions must still be resolved, and older nodes, which send no identity, still check their leases.
+    if header.keyspace_identity.is_some()
+        && !matches!(request, Request::Participate(_))
+        && let Some(tenant) = view.policies().tenant(space.tenant_id)
+    {
+        check_not_erased(tenant)?;
+    }
+    Ok(None)
 }
 
 fn rate_limited(who: &str, limit: u64, retry_after: Duration) -> ServiceError {

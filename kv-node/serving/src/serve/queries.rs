@@ -13,6 +13,7 @@ use kv_node_state::connections::limits::Peer;
 use kv_node_state::observe::activity::observation::{LARGE_VALUE_BYTES, Observation};
 use kv_node_state::observe::activity::queries::describe_client;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
+use kv_proto::ids::KeyspaceId;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::redis_rows::{holds_redis_rows, is_internal};
@@ -25,15 +26,26 @@ use crate::requests::{self, observations};
 /// The facts from a request's admission that the statistics need when it completes.
 pub(super) struct QueryOrigin {
     pub(super) user: Option<Arc<Principal>>,
-    is_node: bool,
+    pub(super) keyspace: KeyspaceId,
+    pub(super) is_node: bool,
     is_large: bool,
 }
 
 impl QueryOrigin {
     #[inline]
-    pub(super) fn new(caller: &Caller, permissions: CallerPermissions, request_bytes: u64) -> Self {
+    pub(super) fn new(
+        caller: &Caller,
+        permissions: CallerPermissions,
+        keyspace: KeyspaceId,
+        request_bytes: u64,
+    ) -> Self {
         let user = if let CallerPermissions::Bound(principal) = permissions { Some(principal) } else { None };
-        Self { user, is_node: matches!(caller, Caller::Node), is_large: request_bytes >= LARGE_VALUE_BYTES as u64 }
+        Self {
+            user,
+            keyspace,
+            is_node: matches!(caller, Caller::Node),
+            is_large: request_bytes >= LARGE_VALUE_BYTES as u64,
+        }
     }
 }
 
@@ -88,15 +100,14 @@ impl Server {
             return;
         }
         let view = self.shared.view.load();
-        let Ok(space) = self.shared.routing(&view).space(header) else { return };
-        let is_redis = || view.keyspace_by_id(space.id).is_some_and(holds_redis_rows);
+        let is_redis = || view.keyspace_by_id(origin.keyspace).is_some_and(holds_redis_rows);
         let user = origin.user.as_ref().map(|principal| principal.user.name.as_str());
         let mut queries = self.shared.activity.queries.lock();
         if is_sampled {
-            queries.count_sample(space.id);
+            queries.count_sample(origin.keyspace);
         }
         for seen in observed.filter(|seen| !(is_internal(seen.key) && is_redis())) {
-            queries.record(space.id, &seen, &|| describe_client(user, self.client_address));
+            queries.record(origin.keyspace, &seen, &|| describe_client(user, self.client_address));
         }
     }
 }

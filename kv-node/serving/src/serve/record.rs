@@ -89,6 +89,7 @@ impl Server {
         let header = requests::header(request);
         let view = self.shared.view.load();
         let routing = self.shared.routing(&view);
+        let route = || requests::route(&routing, request, &routing.space(header)?);
         match served.as_ref().map_err(|explained| &explained.error) {
             // Unauthenticated clients must not evict the records of real users.
             Err(ServiceError::Unauthenticated { .. }) => return,
@@ -96,9 +97,9 @@ impl Server {
             Err(
                 ServiceError::Invalid { .. } | ServiceError::ClusterMismatch { .. } | ServiceError::DeadlineMissing,
             ) => {}
-            Err(_) => record.shard = requests::route(&routing, request).map_or(ShardId(0), |(_, shard, _)| shard.id()),
+            Err(_) => record.shard = route().map_or(ShardId(0), |(_, shard, _)| shard.id()),
             Ok(_) if wanted.for_heat && header.hops == 0 => {
-                if let Ok((space, shard, keys)) = requests::route(&routing, request) {
+                if let Ok((space, shard, keys)) = route() {
                     let first =
                         if let Keys::Scan { from, .. } = &keys { Some(from.as_ref()) } else { keys.iter().next() };
                     let part = match space.layout {

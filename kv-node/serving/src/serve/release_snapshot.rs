@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kv_node_state::errors::range_changed;
-use kv_node_state::router::no_shard;
+use kv_node_state::router::{Space, no_shard};
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::SNAPSHOT_RELEASE;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -27,14 +27,15 @@ impl Server {
     pub(super) async fn release_snapshot(
         &self,
         release: &ReleaseSnapshotRequest,
+        space: &Space,
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         loop {
-            let parts = self.parts_of_release(release)?;
+            let parts = self.parts_of_release(release, space)?;
             let mut calls = Vec::with_capacity(parts.len());
             for part in &parts {
                 // Boxed, because the call is recursive.
-                calls.push(Box::pin(self.execute(part, deadline, Vec::new())));
+                calls.push(Box::pin(self.execute(part, space, deadline)));
             }
             // A shard that fails must not cancel the release in the others.
             let responses: Result<Vec<_>, _> = join_all(calls).await.into_iter().collect();
@@ -50,11 +51,11 @@ impl Server {
         }
     }
 
-    fn parts_of_release(&self, release: &ReleaseSnapshotRequest) -> Result<Vec<Request>, ServiceError> {
+    fn parts_of_release(&self, release: &ReleaseSnapshotRequest, space: &Space) -> Result<Vec<Request>, ServiceError> {
         let view = self.shared.view.load_full();
         local::check_level(&self.shared, &view, SNAPSHOT_RELEASE)?;
         let header = validate::header_of(&release.header);
-        let space = self.shared.routing(&view).space(header)?;
+        let space = self.shared.routing(&view).confirm(space, header)?;
         let shards = view.shards_of(space.id);
         let parts = shards.iter().map(|shard| {
             let header =

@@ -47,6 +47,6 @@ fn a_forged_cursor_reveals_nothing_of_another_keyspace() {
     let fingerprint = Bounds::new(space.id, space.layout, &scan).fingerprint();
     let theirs = keys::encode(KeyspaceId(3), space.layout, b"salary");
     scan.cursor = cursor::encode(fingerprint, &theirs);
-    let refused = requests::route(&routing, &Request::Scan(scan)).map(|(_, shard, _)| shard.id());
+    let refused = requests::route(&routing, &Request::Scan(scan), &space).map(|(_, shard, _)| shard.id());
     assert_eq!(refused, Err(ServiceError::CursorMismatch));
 }

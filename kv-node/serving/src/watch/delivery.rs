@@ -188,7 +188,7 @@ impl Watcher {
         if self.options.keys_only || self.header.hops > 0 {
             Ok(None)
         } else {
-            self.feeds.shared.cipher(self.space.id.0)
+            self.feeds.shared.cipher_for(&self.space)
         }
     }
 

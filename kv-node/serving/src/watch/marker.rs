@@ -47,11 +47,6 @@ const OTHER_KEYSPACE: &str = "is the position of a watch of other keys, in anoth
 const OTHER_GENERATION: &str = "a shard was recovered by force, and may have lost changes that the watch reported";
 const TOO_OLD: &str = "the position is older than this keyspace's creation, restore, promotion or recovery";
 
-/// The generation of a keyspace; 0 if it has no lineage.
-pub(super) fn generation(keyspace: &Keyspace) -> u64 {
-    keyspace.lineage.as_ref().map_or(0, |lineage| lineage.generation)
-}
-
 /// The marker of positions that this cluster issues in this generation. `committed_after` is 0 unless the watch started
 /// after a timestamp.
 pub(super) fn encode(cluster_id: &str, generation: u64, committed_after: Timestamp) -> WatchPosition {
@@ -108,7 +103,7 @@ pub(super) fn check_unmarked(timestamp: Timestamp, keyspace: &Keyspace) -> Resul
 
 /// Fails if the keyspace is no longer in the generation that a watch or position has.
 pub(super) fn check_generation(issued: u64, keyspace: &Keyspace) -> Result<(), Explained> {
-    if issued == generation(keyspace) { Ok(()) } else { Err(refusal(OTHER_GENERATION, keyspace)) }
+    if issued == keyspace.identity().generation { Ok(()) } else { Err(refusal(OTHER_GENERATION, keyspace)) }
 }
 
 /// Fails for a client of the cluster that this keyspace has replaced.

@@ -206,7 +206,6 @@ fn begin(
         needs_marker: AtomicBool::new(header.hops == 0 && !from.is_empty()),
         header,
         space,
-        generation: marker::generation(keyspace),
         selector,
         slots,
         options,

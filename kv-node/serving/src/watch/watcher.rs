@@ -20,6 +20,7 @@ use kv_node_base::refusals::not_ready;
 use kv_node_base::time::now_ms;
 use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_node_state::errors;
+use kv_node_state::node::shared::check_not_erased;
 use kv_node_state::router::{Space, no_leader};
 use kv_node_state::security::access::caller::{Caller, KeyScope, NamedKeyspace};
 use kv_node_state::security::access::denial::AccessError;
@@ -111,8 +112,6 @@ pub(super) struct Watcher {
     pub(super) is_audited: AtomicBool,
     pub(super) header: RequestHeader,
     pub(super) space: Space,
-    /// The keyspace's generation when the watch began.
-    pub(super) generation: u64,
     /// Whether the client has yet to receive the marker of its position.
     pub(super) needs_marker: AtomicBool,
     pub(super) selector: KeySelector,
@@ -176,9 +175,12 @@ impl Watcher {
             .may_touch(Verb::Read, NamedKeyspace { id: space.id.0, name }, &reach)
             .map_err(|error| self.deny(error))?;
         self.audit(&view);
-        // A node that forwards a watch ends it by its own catalog.
-        let keyspace = keyspace.filter(|_| self.header.hops == 0);
-        keyspace.map_or(Ok(()), |keyspace| marker::check_generation(self.generation, keyspace))
+        if self.header.hops == 0 {
+            return keyspace.map_or(Ok(()), |keyspace| marker::check_generation(self.space.generation, keyspace));
+        }
+        // A node that forwards a watch ends it by its own catalog. It may have missed an erasure, and still have the keys.
+        let tenant = view.policies().tenant(space.tenant_id).filter(|_| !self.options.keys_only);
+        Ok(tenant.map_or(Ok(()), |tenant| check_not_erased(tenant))?)
     }
 
     /// Records a client's watch when it starts, or when its keyspace begins to audit reads.
@@ -209,7 +211,7 @@ impl Watcher {
             return None;
         }
         self.needs_marker.store(false, Ordering::Relaxed);
-        Some(marker::encode(shared.cluster_id(), self.generation, self.options.committed_after))
+        Some(marker::encode(shared.cluster_id(), self.space.generation, self.options.committed_after))
     }
 
     fn charge(&self, class: Class) -> Charge {
@@ -319,8 +321,10 @@ impl Watcher {
                     until = Instant::now() + OPEN_TIMEOUT;
                 }
                 Err(error) => {
+                    let shared = &self.feeds.shared;
+                    let is_gone = shared.routing(&shared.view.load()).confirm(&self.space, &self.header).is_err();
                     // A forwarding node does its own retries.
-                    if Instant::now() >= until || self.header.hops > 0 {
+                    if Instant::now() >= until || self.header.hops > 0 || is_gone {
                         return Err(error);
                     }
                     if matches!(error, ServiceError::PositionCollected { .. }) && compacted_nodes < OTHERS_MAX {
@@ -342,6 +346,7 @@ impl Watcher {
     async fn open_first(&self, keys: &KeyRange, position: Timestamp, tries: usize) -> Result<WatchPart, ServiceError> {
         let shared = &self.feeds.shared;
         let view = shared.view.load_full();
+        shared.routing(&view).confirm(&self.space, &self.header)?;
         let unavailable = |why: &str| not_ready(why, OPEN_BACKOFF);
         let shard = view.shard_of_key(keys.start()).ok_or_else(|| unavailable("no shard holds the keys yet"))?;
         let range = keys.intersection(&shard.range).ok_or_else(|| unavailable("its shards are changing"))?;
@@ -438,7 +443,12 @@ impl Watcher {
         let channel = shared.peers.channel(address, CONNECT_TIMEOUT).await?;
         let mut client = KvServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let start = StartWatch {
-            header: Some(RequestHeader { hops: 1, cluster_id: shared.cluster_id().to_owned(), ..self.header.clone() }),
+            header: Some(RequestHeader {
+                hops: 1,
+                cluster_id: shared.cluster_id().to_owned(),
+                keyspace_identity: Some(self.space.identity()),
+                ..self.header.clone()
+            }),
             keys: Some(keys_of(&self.selector)),
             after: vec![encode_position(&range, position)],
             keys_only: self.options.keys_only,

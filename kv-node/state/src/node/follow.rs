@@ -7,9 +7,12 @@
 //!
 //! Not here: the cache file and version ordering (`catalog::current`).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use kv_node_base::log;
 use kv_node_base::stalls;
 use kv_node_catalog::current::CurrentCatalog;
@@ -24,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
 use crate::observe::readiness::Check;
+use crate::router::has_quorum;
 
 /// Interval between polls of the local replica of shard 1. A poll takes microseconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,6 +40,9 @@ const GOSSIP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay after a failed fetch.
 const FETCH_BACKOFF: Duration = Duration::from_millis(200);
+
+/// How long a restarted node waits for the catalog's voters, before it uses encryption keys by its cached catalog.
+const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Updates the catalog view until cancelled. `changed` signals changes made on this node.
 pub async fn follow_catalog(shared: Arc<NodeShared>, changed: Arc<Notify>, cancel: CancellationToken) {
@@ -135,8 +142,38 @@ async fn fetch(shared: &Arc<NodeShared>, turn: usize) -> bool {
     ask(shared, *node, wait_ms).await
 }
 
-/// Updates the leader cache from local replicas and from all peers, until cancelled.
+/// Fetches the catalog from the other nodes, until those that have responded form a quorum of its voters with this one.
+async fn verify_cached_catalog(shared: &Arc<NodeShared>) {
+    let until_response = |node| async move {
+        while !ask(shared, node, 0).await {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        node
+    };
+    let mut asks: FuturesUnordered<_> = others(shared).into_iter().map(until_response).collect();
+    let mut responded = BTreeSet::from([shared.node()]);
+    let is_enough = |responded: &BTreeSet<NodeId>| {
+        shared
+            .view
+            .load()
+            .shard(SYSTEM_SHARD)
+            .is_none_or(|catalog| has_quorum(catalog, |node| responded.contains(&node)))
+    };
+    while !is_enough(&responded) {
+        let Some(node) = asks.next().await else { return };
+        responded.insert(node);
+    }
+}
+
+/// Verifies the cached catalog, and then updates the leader cache from local replicas and from all peers, until cancelled.
 pub async fn follow_leaders(shared: Arc<NodeShared>, cancel: CancellationToken) {
+    if shared.current.is_unverified() {
+        let verification = tokio::time::timeout(VERIFICATION_TIMEOUT, verify_cached_catalog(&shared));
+        if let Some(Err(_)) = cancel.run_until_cancelled(verification).await {
+            log::info!("no quorum of the catalog's voters responds: this node decrypts values by its cached catalog");
+        }
+        shared.current.set_verified();
+    }
     while cancel.run_until_cancelled(ticks::sleep(GOSSIP_INTERVAL)).await.is_some() {
         shared.host.note_leaders();
         shared.readiness.set("content", content(&shared));

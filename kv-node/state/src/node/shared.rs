@@ -46,7 +46,7 @@ use crate::errors::cause;
 use crate::observe::activity::Activity;
 use crate::observe::alerts::AlertState;
 use crate::observe::readiness::Readiness;
-use crate::router::RoutingState;
+use crate::router::{RoutingState, Space, replaced};
 use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::security::access::denial::AccessError;
@@ -162,16 +162,12 @@ impl Drop for TenantConnection {
     }
 }
 
-/// Returns the tenant's cipher, or an error if the tenant was erased or its keys have not arrived yet.
-fn ready<T>(tenant: &Tenant, made: Option<T>) -> Result<T, ServiceError> {
+/// Fails if the tenant was erased.
+pub fn check_not_erased(tenant: &Tenant) -> Result<(), ServiceError> {
     if tenant.is_erased {
-        let why = format!("tenant {:?} was erased: its data can no longer be read", tenant.name);
-        return Err(refused(why));
+        return Err(refused(format!("tenant {:?} was erased: its data can no longer be read", tenant.name)));
     }
-    made.ok_or_else(|| {
-        let why = format!("it is fetching the encryption key of tenant {:?} from other nodes", tenant.name);
-        not_ready(why, KEY_FETCH_RETRY_AFTER)
-    })
+    Ok(())
 }
 
 impl NodeShared {
@@ -208,17 +204,44 @@ impl NodeShared {
         let _ = tokio::time::timeout(ANNOUNCE_TIMEOUT, self.peers.fetch_catalog(node, request)).await;
     }
 
-    /// Returns the cipher for a keyspace's values; `None` if they are not encrypted.
+    /// Returns the cipher for the values of the keyspace that has this id now; `None` if they are not encrypted.
     pub fn cipher(&self, keyspace: u32) -> Result<Option<Arc<TenantCipher>>, ServiceError> {
         let view = self.view.load();
-        let tenant = view.policies().of(keyspace).and_then(|policy| policy.tenant.as_ref());
-        let Some(tenant) = tenant.filter(|tenant| tenant.is_sealed) else { return Ok(None) };
-        ready(tenant, self.key_store.cipher(tenant.tenant_id, &tenant.key_ids, keyspace)).map(Some)
+        self.cipher_for(&Space::of(view.keyspace_by_id(keyspace.into()).ok_or_else(replaced)?, &view))
+    }
+
+    /// Returns the cipher for the values of a resolved keyspace; `None` if they are not encrypted.
+    pub fn cipher_for(&self, space: &Space) -> Result<Option<Arc<TenantCipher>>, ServiceError> {
+        if space.tenant_id == 0 {
+            return Ok(None);
+        }
+        let view = self.view.load();
+        let Some(tenant) = view.policies().tenant(space.tenant_id) else {
+            // Only a keyspace that releases up to 0.1.1 created for a deleted tenant outlives it, and is not encrypted.
+            let keyspace = view.keyspace_by_id(space.id).filter(|keyspace| keyspace.identity() == space.identity());
+            return keyspace.map(|_| None).ok_or_else(replaced);
+        };
+        if !tenant.is_sealed {
+            return Ok(None);
+        }
+        self.usable(tenant, self.key_store.cipher(tenant.tenant_id, &tenant.key_ids, space.id.0)).map(Some)
     }
 
     /// Returns the cipher that wraps and unwraps the file keys of an encrypted tenant.
     pub fn data_key_cipher(&self, tenant: &Tenant) -> Result<TenantCipher, ServiceError> {
-        ready(tenant, self.key_store.data_key_cipher(tenant.tenant_id, &tenant.key_ids))
+        self.usable(tenant, self.key_store.data_key_cipher(tenant.tenant_id, &tenant.key_ids))
+    }
+
+    /// Returns the tenant's cipher, or an error if the tenant was or may have been erased, or its keys have not arrived.
+    fn usable<T>(&self, tenant: &Tenant, cipher: Option<T>) -> Result<T, ServiceError> {
+        check_not_erased(tenant)?;
+        if self.current.is_unverified() {
+            return Err(not_ready("it has just started, and is fetching the catalog", KEY_FETCH_RETRY_AFTER));
+        }
+        cipher.ok_or_else(|| {
+            let why = format!("it is fetching the encryption key of tenant {:?} from other nodes", tenant.name);
+            not_ready(why, KEY_FETCH_RETRY_AFTER)
+        })
     }
 
     /// Returns the caller's permissions, for a request that a client can retry at another node.

@@ -170,3 +170,25 @@ fn a_node_without_a_catalog_reports_not_ready_instead_of_an_unknown_keyspace() {
     let error = routing.space(&RequestHeader::default()).unwrap_err();
     assert_eq!(error.reason(), "NOT_READY");
 }
+
+#[test]
+fn a_resolved_name_is_confirmed_only_for_the_same_id_and_generation() {
+    use kv_proto::pb::admin::v1::{Catalog, Keyspace, KeyspaceLineage, KeyspaceState};
+
+    let view = |version, keyspace_id, generation, retention_seconds| {
+        let lineage = Some(KeyspaceLineage { generation, ..Default::default() });
+        let (name, state) = ("default".to_owned(), KeyspaceState::Ready.into());
+        let keyspaces = vec![Keyspace { keyspace_id, name, state, lineage, retention_seconds, ..Default::default() }];
+        CatalogView::new(Catalog { format: 1, version, keyspaces, ..Default::default() }).unwrap()
+    };
+    let (leaders, header) = (Leaders::default(), RequestHeader::default());
+    let space = RoutingState { view: &view(1, 2, 100, 0), leaders: &leaders, node: NodeId(1) }.space(&header).unwrap();
+    let forwarded = RequestHeader { keyspace_identity: Some(space.identity()), ..header.clone() };
+    for (view, keeps_history) in
+        [(view(2, 2, 100, 60), Ok(true)), (view(2, 3, 100, 0), Err(replaced())), (view(2, 2, 101, 0), Err(replaced()))]
+    {
+        let routing = RoutingState { view: &view, leaders: &leaders, node: NodeId(1) };
+        assert_eq!(routing.confirm(&space, &header).map(|space| space.keeps_history), keeps_history);
+        assert_eq!(routing.space(&forwarded).map(|space| space.keeps_history), keeps_history);
+    }
+}

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::admin::v1::Keyspace;
+use kv_proto::pb::v1::KeyspaceIdentity;
 use kv_view::human;
 use kv_view::keyspaces::{shown_fast_failover, shown_kind, shown_state};
 use kv_view::shards::leader_of;
-use maud::html;
+use maud::{Markup, html};
 
 use super::PageResult;
 use super::context::PageContext;
@@ -44,14 +46,21 @@ pub(super) fn page(context: &PageContext) -> PageResult {
             .text("Fast failover", |one| shown_fast_failover(one))
             .buttons(may, |one| {
                 html! {
-                    (button("Failover mode", "keyspace/failover", &one.name))
-                    (button("Delete", "keyspace/delete", &one.name))
+                    (button_of("Failover mode", "failover", one))
+                    (button_of("Delete", "delete", one))
                 }
             });
     let new = html! {
         @if may { (button("New keyspace", "keyspace/new", "")) (button("New etcd keyspace", "keyspace/etcd", "")) }
     };
     Ok(card(human::count(context.keyspaces().count(), "keyspace"), new, table.render(context, "No keyspaces yet.")))
+}
+
+/// Renders a button whose form changes the listed keyspace, and no later one of its name.
+fn button_of(label: &str, verb: &str, keyspace: &Keyspace) -> Markup {
+    let KeyspaceIdentity { id, generation } = keyspace.identity();
+    let form = format!("keyspace/{verb}?id={}&keyspace_id={id}&generation={generation}", url::encode(&keyspace.name));
+    html! { button data-form=(form) { (label) } }
 }
 
 pub(super) fn form(verb: &str, context: &PageContext) -> Option<Form> {
@@ -93,5 +102,6 @@ pub(super) fn form(verb: &str, context: &PageContext) -> Option<Form> {
         .irreversible(),
         _ => return None,
     };
-    Some(form.dry_run())
+    let identity = ["keyspace_id", "generation"].into_iter().filter_map(|field| Some((field, context.number(field)?)));
+    Some(identity.fold(form, |form, (field, value)| form.fixed(field, value)).dry_run())
 }

@@ -61,12 +61,20 @@ inputs! {
         leader_zones: Option<Vec<String>>,
         /// The only setting of the keyspace `system` that can change.
         fast_failover: Option<bool>,
+        /// Refuses the request if the keyspace of this name has another id, as after it was created again.
+        keyspace_id: Option<u32>,
+        /// The same for its generation. Every keyspace named `default` has the same id.
+        generation: Option<u64>,
     }
     struct Delete {
         name: String,
         /// The keyspace name again, as confirmation. Deletion cannot be undone.
         #[serde(default)]
         confirm: String,
+        /// Refuses the request if the keyspace of this name has another id, as after it was created again.
+        keyspace_id: Option<u32>,
+        /// The same for its generation. Every keyspace named `default` has the same id.
+        generation: Option<u64>,
     }
     enum Layout { Hash, Range }
     enum Audit { Off, Writes, All }
@@ -150,8 +158,18 @@ async fn create_keyspace(call: Arc<Call>, input: Create) -> RestResult<OneKeyspa
 }
 
 async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspace> {
-    let Update { name, retention_seconds, max_age_seconds, audit, split, split_bytes, leader_zones, fast_failover } =
-        input;
+    let Update {
+        name,
+        retention_seconds,
+        max_age_seconds,
+        audit,
+        split,
+        split_bytes,
+        leader_zones,
+        fast_failover,
+        keyspace_id,
+        generation,
+    } = input;
     let split = match split {
         None => pb::SplitMode::Unspecified,
         Some(Split::Auto) => pb::SplitMode::Auto,
@@ -169,6 +187,8 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         split_bytes,
         leader_zones,
         fast_failover,
+        keyspace_id,
+        generation,
         link: None,
         restored_from_cluster_id: String::new(),
         is_redis_copy: None,
@@ -180,12 +200,13 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
     one(&call, call.change(request).await?.keyspace).await
 }
 
-async fn delete_keyspace(call: Arc<Call>, Delete { name, confirm }: Delete) -> RestResult<OneKeyspace> {
+async fn delete_keyspace(call: Arc<Call>, input: Delete) -> RestResult<OneKeyspace> {
+    let Delete { name, confirm, keyspace_id, generation } = input;
     if confirm != name {
         return Err(invalid(
             "confirm",
             "must be the keyspace's name, as in ?confirm=NAME: all its data will be deleted permanently",
         ));
     }
-    one(&call, call.change(pb::DeleteKeyspaceRequest { name }).await?.keyspace).await
+    one(&call, call.change(pb::DeleteKeyspaceRequest { name, keyspace_id, generation }).await?.keyspace).await
 }

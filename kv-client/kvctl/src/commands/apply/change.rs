@@ -1,5 +1,6 @@
 //! One planned change of `kvctl apply`, and its diff as text and JSON.
 
+use kv_proto::pb::v1::KeyspaceIdentity;
 use serde_json::json;
 
 use super::schema::{Kind, ObjectId};
@@ -36,11 +37,13 @@ pub(super) struct Change {
     pub(super) losses: Vec<String>,
     /// Other effects that the fields do not show.
     pub(super) notes: Vec<String>,
+    /// For an existing keyspace: the one that the plan has seen.
+    pub(super) keyspace: Option<KeyspaceIdentity>,
 }
 
 impl Change {
     pub(super) fn new(action: Action, id: &ObjectId, before: Fields, changed: Fields) -> Self {
-        Self { action, id: id.clone(), before, changed, losses: Vec::new(), notes: Vec::new() }
+        Self { action, id: id.clone(), before, changed, losses: Vec::new(), notes: Vec::new(), keyspace: None }
     }
 
     /// Returns whether the change creates a backup schedule or an encrypted tenant.

@@ -2,8 +2,8 @@
 
 use kv_client::latest::access::{DeleteRoleRequest, DeleteTenantRequest, DeleteUserRequest};
 use kv_proto::pb::admin::v1::{
-    CreateBackupScheduleRequest, DeleteBackupScheduleRequest, DeleteKeyspaceRequest, KeyspaceListing,
-    UpdateKeyspaceRequest, UpdateSettingsRequest,
+    CreateBackupScheduleRequest, DeleteBackupScheduleRequest, Keyspace, KeyspaceListing, UpdateKeyspaceRequest,
+    UpdateSettingsRequest,
 };
 use kv_proto::timestamp::now_ms;
 
@@ -11,6 +11,7 @@ use super::change::{Action, Change};
 use super::manifest::Manifest;
 use super::requests;
 use super::schema::Kind;
+use crate::commands::cluster::keyspace::identity;
 use crate::context::Context;
 use crate::io::exit::Failure;
 
@@ -38,9 +39,10 @@ impl Context {
         }
         let keyspaces = self.keyspaces().await?.into_iter().filter_map(|listing| listing.keyspace);
         for keyspace in keyspaces.filter(|keyspace| keyspace.retention_seconds > 0 && names.contains(&&keyspace.name)) {
-            let name = keyspace.name;
+            let name = &keyspace.name;
             let request =
                 UpdateKeyspaceRequest { name: name.clone(), retention_seconds: Some(0), ..Default::default() };
+            let request = identity::update(request, Some(keyspace.identity()));
             self.write(&format!("update keyspace {name}"), self.admin().update_keyspace(request)).await?;
             self.output
                 .alert(&format!("warning: keyspace {name} is not archived, because the file sets its retention to 0"));
@@ -60,12 +62,15 @@ impl Context {
                 Vec::new()
             }
             Kind::Keyspace => {
+                let mut seen = change.keyspace;
                 if change.action == Action::Create {
                     let created = self.write(doing, admin.create_keyspace(requests::create_keyspace(change))).await?;
+                    seen = created.keyspace.as_ref().map(Keyspace::identity);
                     self.await_ready(KeyspaceListing { keyspace: created.keyspace, shards: 0 }).await?;
                 }
                 if change.action == Action::Update || requests::needs_update(change) {
-                    self.write(doing, admin.update_keyspace(requests::update_keyspace(change))).await?;
+                    let request = identity::update(requests::update_keyspace(change), seen);
+                    self.write(doing, admin.update_keyspace(request)).await?;
                 }
                 Vec::new()
             }
@@ -98,7 +103,8 @@ impl Context {
                 Vec::new()
             }
             Kind::Keyspace => {
-                let deleted = self.write(doing, admin.delete_keyspace(DeleteKeyspaceRequest { name })).await?;
+                let deleted =
+                    self.write(doing, admin.delete_keyspace(identity::deletion(&name, change.keyspace))).await?;
                 let keyspace = deleted.keyspace.unwrap_or_default();
                 // Only the deletion of its tenant depends on this wait, and reports a keyspace that remains.
                 let _ = tokio::time::timeout(self.global.timeout, self.await_erased(&keyspace)).await;

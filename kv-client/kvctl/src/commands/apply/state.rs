@@ -9,6 +9,7 @@ use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::pb::admin::v1::{
     BackupSchedule, Catalog, GetCatalogRequest, GetNodeStatusRequest, Keyspace, KeyspaceListing, KeyspaceState, Node,
 };
+use kv_proto::pb::v1::KeyspaceIdentity;
 use kv_proto::redis_rows;
 use kv_view::access::Names;
 use kv_view::keyspaces::KeyspaceView;
@@ -35,6 +36,8 @@ pub(super) struct ClusterState {
     /// The tenants whose encryption keys were destroyed.
     pub(super) erased_tenants: BTreeSet<String>,
     pub(super) nodes: Vec<Node>,
+    /// The keyspaces among `objects`.
+    pub(super) identities: BTreeMap<ObjectId, KeyspaceIdentity>,
 }
 
 impl Context {
@@ -71,6 +74,7 @@ impl ClusterState {
         let mut objects = BTreeMap::new();
         let mut protected = BTreeSet::from([(Kind::Role, ADMIN.to_owned())]);
         let mut keyspaces = Names::new();
+        let mut identities = BTreeMap::new();
         for setting in &catalog.settings {
             objects.insert((Kind::Setting, setting.name.clone()), Fields([("value", text(&setting.value))].into()));
         }
@@ -90,6 +94,7 @@ impl ClusterState {
                 protected.insert(id.clone());
             }
             keyspaces.insert(keyspace.keyspace_id, keyspace.name.clone());
+            identities.insert(id.clone(), keyspace.identity());
             objects.insert(id, keyspace_fields(keyspace, tenant_name(keyspace.tenant_id)));
         }
         for role in &catalog.roles {
@@ -104,6 +109,7 @@ impl ClusterState {
         let erased = catalog.tenants.iter().filter(|tenant| tenant.is_erased);
         Self {
             objects,
+            identities,
             protected,
             erased_tenants: erased.map(|tenant| tenant.name.clone()).collect(),
             nodes: catalog.nodes.clone(),

@@ -6,6 +6,7 @@
 pub(crate) mod effects;
 mod etcd_store;
 pub(crate) mod failover;
+pub(crate) mod identity;
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use kv_client::latest::access::AuditLevel;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::ETCD;
 use kv_proto::pb::admin::v1::{
-    CreateKeyspaceRequest, DeleteKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceListing, KeyspaceState, LeaderZones,
-    ListSettingsRequest, SplitMode, UpdateKeyspaceRequest,
+    CreateKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceListing, KeyspaceState, LeaderZones, ListSettingsRequest,
+    SplitMode, UpdateKeyspaceRequest,
 };
 use kv_view::doctor::redis_keyspaces::{blocks_redis, has_redis_port};
 use kv_view::etcd_store::StoreView;
@@ -246,6 +247,8 @@ impl Context {
         let name = values::show(request.name.as_bytes());
         let fast_failover = request.fast_failover;
         self.check_failover_level(fast_failover).await?;
+        let seen = self.keyspace_identity(&request.name).await?;
+        let request = identity::update(request, seen);
         let losses = self.update_losses(&request).await?;
         let warnings: Vec<_> = losses.iter().map(|loss| format!("keyspace {name}: discards {loss}")).collect();
         self.confirm_losses(&warnings, yes).await?;
@@ -385,10 +388,10 @@ impl Context {
 
     async fn delete_keyspace(&self, name: &str, yes: bool) -> Result<Exit, Failure> {
         let shown = values::show(name.as_bytes());
+        let request = identity::deletion(name, self.keyspace_identity(name).await?);
         if !yes {
             self.confirm(&format!("Delete keyspace {shown} with all its data? Type yes:")).await?;
         }
-        let request = DeleteKeyspaceRequest { name: name.to_owned() };
         let doing = format!("delete keyspace {shown}");
         let response = self.write(&doing, self.admin().delete_keyspace(request)).await?;
         let mut state = "deleted";

@@ -40,7 +40,7 @@ fn time(db: &mut Db, _: Args<'_>) -> Result<Reply> {
 fn publish(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let channel = args.take()?.clone();
     let payload = args.take()?.clone();
-    db.publish(Publication { channel, payload, is_sharded: args.name() == "spublish" })?;
+    db.publish(Publication { channel, payload, is_sharded: args.name() == "spublish", keyspace_id: 0 })?;
     Ok(Reply::Integer(0))
 }
 

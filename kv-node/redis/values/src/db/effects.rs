@@ -28,7 +28,13 @@ pub struct Effects {
 
 impl Effects {
     /// Returns the keyspace notifications for an event, as enabled by the `notify-keyspace-events` value `flags`.
-    pub fn notifications(flags: &str, database: u32, (class, event): (char, &str), key: &Bytes) -> Vec<Publication> {
+    pub fn notifications(
+        flags: &str,
+        database: u32,
+        keyspace_id: u32,
+        (class, event): (char, &str),
+        key: &Bytes,
+    ) -> Vec<Publication> {
         if !flags.contains([class, 'A']) {
             return Vec::new();
         }
@@ -37,6 +43,7 @@ impl Effects {
             channel: [format!("__{kind}@{database}__:").as_bytes(), name].concat().into(),
             payload: payload.clone(),
             is_sharded: false,
+            keyspace_id,
         };
         let both = [('K', "keyspace", key, &event), ('E', "keyevent", &event, key)];
         both.into_iter().filter(|(flag, ..)| flags.contains(*flag)).map(message).collect()
@@ -49,8 +56,13 @@ impl Db {
         if self.context.notifications.is_empty() {
             return;
         }
-        let notifications =
-            Effects::notifications(&self.context.notifications, self.context.database, (class, event), key);
+        let notifications = Effects::notifications(
+            &self.context.notifications,
+            self.context.database,
+            self.context.keyspace_id,
+            (class, event),
+            key,
+        );
         self.effects.publications.extend(notifications);
     }
 

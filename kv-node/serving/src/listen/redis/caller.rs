@@ -147,6 +147,10 @@ impl node::Caller for ConnectionCaller {
         (!is_erased).then_some(found.keyspace_id)
     }
 
+    fn authorize(&self, database: u32, job: &mut Job) -> Result<(), ServiceError> {
+        self.redis.authorize(self.admitted()?, database, job)
+    }
+
     fn admit(&self, database: u32, job: &mut Job) -> Result<(), ServiceError> {
         self.redis.admit(self.admitted()?, Some(self.peer.address.ip()), database, job)
     }

@@ -142,7 +142,7 @@ impl Executor {
     /// Returns the responses to a prefix of the jobs, with `None` for each job that needs an execution round.
     async fn read_locally(&self, queue_id: ShardQueueId, job_batch: &Arc<JobBatch>, until: Instant) -> JobResponses {
         let defer_all = || Ok(vec![None; job_batch.jobs.len()]);
-        let database = self.databases.open(queue_id.database, until).await?;
+        let database = self.databases.open(queue_id.database, std::slice::from_ref(job_batch), until).await?;
         let Some(replica) = self.local(queue_id)? else { return defer_all() };
         let current_view = || replica.read(ReadMode::Stale { max_staleness: None });
         let Ok(view) = current_view().await else { return defer_all() };

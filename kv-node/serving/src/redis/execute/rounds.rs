@@ -23,7 +23,7 @@ use kv_node_state::contention::redis_rounds::{
     AttemptPlan, JobDeadline, RetryStep, RoundFailure, RoundRetry, WriteMode,
 };
 use kv_node_state::errors::{deadline, internal, locked, overloaded};
-use kv_node_state::router::NO_LEADER_RETRY;
+use kv_node_state::router::{NO_LEADER_RETRY, replaced};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::redis::v1::Publication;
 use kv_proto::timestamp::Timestamp;
@@ -134,9 +134,9 @@ impl Executor {
         job_batch: Arc<JobBatch>,
         until: Instant,
     ) -> Option<Vec<Option<JobResponse>>> {
-        let mut database = self.databases.open(queue_id.database, until).await.ok()?;
-        let mut round =
-            self.attempt(queue_id, &mut database, &[job_batch].into(), &AttemptPlan::default()).await.ok()?;
+        let job_batches: Arc<[_]> = [job_batch].into();
+        let mut database = self.databases.open(queue_id.database, &job_batches, until).await.ok()?;
+        let mut round = self.attempt(queue_id, &mut database, &job_batches, &AttemptPlan::default()).await.ok()?;
         self.count_round(round.answers.iter().flatten());
         round.answers.pop()
     }
@@ -183,7 +183,7 @@ impl Executor {
         has_withdrawal: impl Fn() -> bool,
     ) -> Result<Vec<Vec<Option<JobResponse>>>, ServiceError> {
         let mut retry = RoundRetry::new(Instant::now(), until);
-        let mut database = self.databases.open(queue_id.database, retry.until()).await?;
+        let mut database = self.databases.open(queue_id.database, &job_batches, retry.until()).await?;
         loop {
             let failure = match self.attempt(queue_id, &mut database, &job_batches, retry.plan()).await {
                 Ok(mut round) => {
@@ -223,6 +223,9 @@ impl Executor {
         job_batches: &Arc<[Arc<JobBatch>]>,
         plan: &AttemptPlan,
     ) -> Result<ExecutionRound, RoundFailure> {
+        if database.is_gone() {
+            return Err(RoundFailure::Failed(replaced()));
+        }
         let replica = self.local(queue_id).map_err(RoundFailure::Failed)?;
         let mut context = self.context(queue_id, database);
         apply_plan(plan, &mut context, database);

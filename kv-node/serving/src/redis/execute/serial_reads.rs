@@ -117,7 +117,7 @@ impl Executor {
         job_batch: &Arc<JobBatch>,
         until: Instant,
     ) -> Option<Vec<Option<JobResponse>>> {
-        let database = self.databases.open(queue_id.database, until).await.ok()?;
+        let database = self.databases.open(queue_id.database, std::slice::from_ref(job_batch), until).await.ok()?;
         let local = match self.local(queue_id).ok()? {
             Some(replica) => Some(LocalReplica::open(replica).await?),
             None => None,

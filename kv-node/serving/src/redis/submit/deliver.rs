@@ -29,7 +29,7 @@ use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Submitter;
-use crate::redis::database::check_level;
+use crate::redis::database::{check_current, check_level};
 use crate::redis::execute::JobResponses;
 use crate::redis::large_messages::{self, LargeMessages};
 use crate::redis::{LARGE_JOB_TIMEOUT, job_batch_expiry, unknown};
@@ -123,7 +123,8 @@ impl Submitter {
                 // The leader is alive, and only a retry under this name can tell the outcome.
                 job_deadline.renew(Instant::now());
             }
-            let may_repeat = !is_unknown || job_batch.name.is_some();
+            let may_repeat = (!is_unknown || job_batch.name.is_some())
+                && check_current(self.shared(), queue_id.database, &job_batch.jobs).is_ok();
             if !error.retry().helps() || !may_repeat || Instant::now() + 2 * RETRY_BACKOFF >= job_deadline.at() {
                 return Err(if is_unknown { unknown(&error) } else { error });
             }

@@ -8,7 +8,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use kv_proto::errors::ServiceError;
 
-/// Format version. Any change to the format needs a new one.
+/// Format version. Any change to the format needs a new one, and `serve::cursor_origin` has taken 2.
 const VERSION: u8 = 1;
 
 const NUMBER: usize = size_of::<u32>();

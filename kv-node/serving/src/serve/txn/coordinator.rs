@@ -70,17 +70,18 @@ impl Server {
     pub(in crate::serve) async fn span_shards(
         &self,
         request: &Request,
+        space: &Space,
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         if let Request::DeleteRange(range) = request {
-            return Box::pin(self.delete_range(range, deadline)).await;
+            return Box::pin(self.delete_range(range, space, deadline)).await;
         }
         if let Request::ReleaseSnapshot(release) = request {
-            return Box::pin(self.release_snapshot(release, deadline)).await;
+            return Box::pin(self.release_snapshot(release, space, deadline)).await;
         }
         let mut header = requests::header(request).clone();
         loop {
-            match Box::pin(self.span_once(request, &header, deadline)).await {
+            match Box::pin(self.span_once(request, space, &header, deadline)).await {
                 Err(ServiceError::Yielded { began }) if header.session.is_none() && Instant::now() < deadline => {
                     header.began = began;
                 }
@@ -88,8 +89,8 @@ impl Server {
                 Err(ServiceError::StaleRoute { .. }) if Instant::now() < deadline => {
                     sleep(STALE_ROUTE_BACKOFF).await;
                     // A merge may have put all keys in one shard.
-                    if !matches!(self.step(request, &[], true), Ok(RouteStep::MultiShard)) {
-                        return Box::pin(self.execute(request, deadline, Vec::new())).await;
+                    if !matches!(self.step(request, space, &[], true), Ok(RouteStep::MultiShard)) {
+                        return Box::pin(self.execute(request, space, deadline)).await;
                     }
                 }
                 answer => return answer,
@@ -100,18 +101,19 @@ impl Server {
     async fn span_once(
         &self,
         request: &Request,
+        space: &Space,
         header: &RequestHeader,
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         let view = self.shared.view.load_full();
         let routing = self.shared.routing(&view);
-        let space = routing.space(header)?;
+        let space = routing.confirm(space, header)?;
         if let Request::TakeSnapshot(wanted) = request {
             let parts = parts_of_snapshot(wanted, &routing, &space);
             return Box::pin(self.take_snapshot(header, &parts, deadline)).await;
         }
         let parts = parts(request, &routing, &space)?;
-        let cipher = if counters::has_adds(request) { self.shared.cipher(space.id.0)? } else { None };
+        let cipher = if counters::has_adds(request) { self.shared.cipher_for(&space)? } else { None };
         let _ticket = self.admit_transaction(header, &space, &parts, deadline).await?;
         let PrepareOutcome { verdict, transaction, began, seen, sums } =
             Box::pin(self.try_to_commit(header, &parts, deadline)).await?;
@@ -317,7 +319,7 @@ impl Server {
     async fn execute_at_shard(&self, request: &Request, deadline: Instant) -> Result<Response, ServiceError> {
         loop {
             // Boxed, because the call is recursive.
-            match Box::pin(self.execute(request, deadline, Vec::new())).await {
+            match Box::pin(self.execute_by_shard(request, deadline)).await {
                 Err(ServiceError::ShardNotFound { shard })
                     if !self.shared.view.load().is_gone(shard) && Instant::now() + CATALOG_LAG_BACKOFF < deadline =>
                 {

@@ -118,7 +118,7 @@ impl Server {
         let mut prepares = Vec::with_capacity(parts.len());
         for (mut step, (_, part)) in transaction.steps(TransactionStep::Prepare).zip(parts) {
             let mut part = Request::BatchWrite(part);
-            self.apply_policy(&Caller::Node, &view, &mut part, RateCharge::RateLimits)?;
+            self.apply_policy(&Caller::Node, &view, &space, &mut part, RateCharge::RateLimits)?;
             requests::check(&part, self.shared.cluster_id(), validate::grpc_timeout(None))?;
             let Request::BatchWrite(BatchWriteRequest { conditions, operations, .. }) = part else {
                 return Err(internal("a policy changed the kind of a request", Outcome::NotApplied));

@@ -10,15 +10,14 @@ use bytes::Bytes;
 use kv_client::Keyspace;
 use kv_client::latest::bulk::Limiter;
 use kv_load::key;
-use kv_proto::pb::admin::v1::{
-    self as pb, CreateKeyspaceRequest, DeleteKeyspaceRequest, KeyspaceListing, KeyspaceState,
-};
+use kv_proto::pb::admin::v1::{self as pb, CreateKeyspaceRequest, KeyspaceListing, KeyspaceState};
 
 use crate::context::Context;
 use crate::io::exit::{Explain as _, Failure};
 use crate::io::progress::Progress;
 
 use super::{BenchArgs, as_usize};
+use crate::commands::cluster::keyspace::identity;
 
 /// The keyspace to use if none is named.
 const DEFAULT_KEYSPACE: &str = "bench";
@@ -147,8 +146,8 @@ impl Context {
             self.output.note(&target.afterwards(args));
             return Ok(());
         }
-        if target.created.is_some() {
-            let request = DeleteKeyspaceRequest { name: target.keyspace.name().to_owned() };
+        if let Some(created) = &target.created {
+            let request = identity::deletion(target.keyspace.name(), Some(created.identity()));
             let deleted = self.admin().delete_keyspace(request).await;
             return deleted.map(drop).map_err(|error| error.write("delete the run's keyspace"));
         }

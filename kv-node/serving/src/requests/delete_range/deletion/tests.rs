@@ -16,7 +16,17 @@ fn resume(request: &DeleteRangeRequest, layout: Layout) -> Result<Deletion<'_>, 
 }
 
 fn space(layout: Layout) -> Space {
-    Space { id: KeyspaceId(2), layout, keeps_history: false, is_etcd: false, is_redis_copy: false, tenant: 0 }
+    Space {
+        id: KeyspaceId(2),
+        generation: 0,
+        catalog_version: 1,
+        tenant_id: 0,
+        layout,
+        keeps_history: false,
+        is_etcd: false,
+        is_redis_copy: false,
+        tenant: 0,
+    }
 }
 
 fn page(keys: impl IntoIterator<Item = impl Into<Bytes>>, commit_timestamp: u64) -> ScanResponse {

@@ -1,0 +1,19 @@
+//! The identity of a keyspace, which a request carries once its name has been resolved (ADR 0121).
+
+use crate::pb::admin::v1::Keyspace;
+use crate::pb::v1::KeyspaceIdentity;
+
+impl Keyspace {
+    /// Returns what distinguishes this keyspace from the others that have had its name.
+    #[must_use]
+    #[inline]
+    pub fn identity(&self) -> KeyspaceIdentity {
+        let generation = self.lineage.as_ref().map_or(0, |lineage| lineage.generation);
+        KeyspaceIdentity { id: self.keyspace_id, generation }
+    }
+}
+
+impl KeyspaceIdentity {
+    /// Stands for a name that no keyspace had when it was resolved.
+    pub const ABSENT: Self = Self { id: 0, generation: 0 };
+}
