@@ -37,6 +37,7 @@ plugins:
           - kv.v1.WatchRequest
           - kv.v1.WatchResponse
       exclude_types:
+          - kv.v1.KeyspaceIdentity
           - kv.v1.LeaseCaller
           - kv.v1.ParticipateRequest
           - kv.v1.ParticipateResponse

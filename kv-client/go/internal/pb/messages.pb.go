@@ -1374,6 +1374,8 @@ func (x *ListKeyspacesResponse) GetKeyspaces() []*KeyspaceListing {
 type DeleteKeyspaceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	KeyspaceId    *uint32                `protobuf:"varint,2,opt,name=keyspace_id,json=keyspaceId,proto3,oneof" json:"keyspace_id,omitempty"`
+	Generation    *uint64                `protobuf:"varint,3,opt,name=generation,proto3,oneof" json:"generation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1413,6 +1415,20 @@ func (x *DeleteKeyspaceRequest) GetName() string {
 		return x.Name
 	}
 	return ""
+}
+
+func (x *DeleteKeyspaceRequest) GetKeyspaceId() uint32 {
+	if x != nil && x.KeyspaceId != nil {
+		return *x.KeyspaceId
+	}
+	return 0
+}
+
+func (x *DeleteKeyspaceRequest) GetGeneration() uint64 {
+	if x != nil && x.Generation != nil {
+		return *x.Generation
+	}
+	return 0
 }
 
 type DeleteKeyspaceResponse struct {
@@ -2072,26 +2088,27 @@ func (*PipelineReply_Etcd) isPipelineReply_Response() {}
 func (*PipelineReply_ReleaseSnapshot) isPipelineReply_Response() {}
 
 type RequestHeader struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId       string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	Keyspace        string                 `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	ShardId         uint64                 `protobuf:"varint,3,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
-	Epoch           uint64                 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	TimeoutMs       uint32                 `protobuf:"varint,5,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	WrongNode       WrongNode              `protobuf:"varint,6,opt,name=wrong_node,json=wrongNode,proto3,enum=example.kv.internal.WrongNode" json:"wrong_node,omitempty"`
-	Session         *Session               `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
-	Hops            uint32                 `protobuf:"varint,8,opt,name=hops,proto3" json:"hops,omitempty"`
-	Began           uint64                 `protobuf:"varint,9,opt,name=began,proto3" json:"began,omitempty"`
-	Reserve         uint64                 `protobuf:"varint,10,opt,name=reserve,proto3" json:"reserve,omitempty"`
-	SeenTimestamp   uint64                 `protobuf:"varint,11,opt,name=seen_timestamp,json=seenTimestamp,proto3" json:"seen_timestamp,omitempty"`
-	Link            uint64                 `protobuf:"varint,12,opt,name=link,proto3" json:"link,omitempty"`
-	Trace           *TraceContext          `protobuf:"bytes,13,opt,name=trace,proto3" json:"trace,omitempty"`
-	LeaseCaller     *LeaseCaller           `protobuf:"bytes,14,opt,name=lease_caller,json=leaseCaller,proto3" json:"lease_caller,omitempty"`
-	Maintenance     bool                   `protobuf:"varint,15,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
-	UsesDiskReserve bool                   `protobuf:"varint,16,opt,name=uses_disk_reserve,json=usesDiskReserve,proto3" json:"uses_disk_reserve,omitempty"`
-	Ingest          bool                   `protobuf:"varint,17,opt,name=ingest,proto3" json:"ingest,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId        string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	Keyspace         string                 `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	ShardId          uint64                 `protobuf:"varint,3,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
+	Epoch            uint64                 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	TimeoutMs        uint32                 `protobuf:"varint,5,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	WrongNode        WrongNode              `protobuf:"varint,6,opt,name=wrong_node,json=wrongNode,proto3,enum=example.kv.internal.WrongNode" json:"wrong_node,omitempty"`
+	Session          *Session               `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
+	Hops             uint32                 `protobuf:"varint,8,opt,name=hops,proto3" json:"hops,omitempty"`
+	Began            uint64                 `protobuf:"varint,9,opt,name=began,proto3" json:"began,omitempty"`
+	Reserve          uint64                 `protobuf:"varint,10,opt,name=reserve,proto3" json:"reserve,omitempty"`
+	SeenTimestamp    uint64                 `protobuf:"varint,11,opt,name=seen_timestamp,json=seenTimestamp,proto3" json:"seen_timestamp,omitempty"`
+	Link             uint64                 `protobuf:"varint,12,opt,name=link,proto3" json:"link,omitempty"`
+	Trace            *TraceContext          `protobuf:"bytes,13,opt,name=trace,proto3" json:"trace,omitempty"`
+	LeaseCaller      *LeaseCaller           `protobuf:"bytes,14,opt,name=lease_caller,json=leaseCaller,proto3" json:"lease_caller,omitempty"`
+	Maintenance      bool                   `protobuf:"varint,15,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
+	UsesDiskReserve  bool                   `protobuf:"varint,16,opt,name=uses_disk_reserve,json=usesDiskReserve,proto3" json:"uses_disk_reserve,omitempty"`
+	Ingest           bool                   `protobuf:"varint,17,opt,name=ingest,proto3" json:"ingest,omitempty"`
+	KeyspaceIdentity *KeyspaceIdentity      `protobuf:"bytes,18,opt,name=keyspace_identity,json=keyspaceIdentity,proto3" json:"keyspace_identity,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *RequestHeader) Reset() {
@@ -2241,6 +2258,13 @@ func (x *RequestHeader) GetIngest() bool {
 		return x.Ingest
 	}
 	return false
+}
+
+func (x *RequestHeader) GetKeyspaceIdentity() *KeyspaceIdentity {
+	if x != nil {
+		return x.KeyspaceIdentity
+	}
+	return nil
 }
 
 type ShardRoute struct {
@@ -5301,6 +5325,58 @@ func (x *LeaseCaller) GetOwnOrUnowned() []uint64 {
 	return nil
 }
 
+type KeyspaceIdentity struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyspaceIdentity) Reset() {
+	*x = KeyspaceIdentity{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyspaceIdentity) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyspaceIdentity) ProtoMessage() {}
+
+func (x *KeyspaceIdentity) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyspaceIdentity.ProtoReflect.Descriptor instead.
+func (*KeyspaceIdentity) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{59}
+}
+
+func (x *KeyspaceIdentity) GetId() uint32 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *KeyspaceIdentity) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
 type RouteReplica struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -5312,7 +5388,7 @@ type RouteReplica struct {
 
 func (x *RouteReplica) Reset() {
 	*x = RouteReplica{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5324,7 +5400,7 @@ func (x *RouteReplica) String() string {
 func (*RouteReplica) ProtoMessage() {}
 
 func (x *RouteReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5337,7 +5413,7 @@ func (x *RouteReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteReplica.ProtoReflect.Descriptor instead.
 func (*RouteReplica) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{59}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RouteReplica) GetNodeId() uint64 {
@@ -5371,7 +5447,7 @@ type UserRange struct {
 
 func (x *UserRange) Reset() {
 	*x = UserRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5383,7 +5459,7 @@ func (x *UserRange) String() string {
 func (*UserRange) ProtoMessage() {}
 
 func (x *UserRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5396,7 +5472,7 @@ func (x *UserRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserRange.ProtoReflect.Descriptor instead.
 func (*UserRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{60}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *UserRange) GetStart() []byte {
@@ -5424,7 +5500,7 @@ type WatchPosition struct {
 
 func (x *WatchPosition) Reset() {
 	*x = WatchPosition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5436,7 +5512,7 @@ func (x *WatchPosition) String() string {
 func (*WatchPosition) ProtoMessage() {}
 
 func (x *WatchPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5449,7 +5525,7 @@ func (x *WatchPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPosition.ProtoReflect.Descriptor instead.
 func (*WatchPosition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{61}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *WatchPosition) GetStart() []byte {
@@ -5483,7 +5559,7 @@ type SlotRange struct {
 
 func (x *SlotRange) Reset() {
 	*x = SlotRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5495,7 +5571,7 @@ func (x *SlotRange) String() string {
 func (*SlotRange) ProtoMessage() {}
 
 func (x *SlotRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5508,7 +5584,7 @@ func (x *SlotRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRange.ProtoReflect.Descriptor instead.
 func (*SlotRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{62}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *SlotRange) GetFirst() uint32 {
@@ -5537,7 +5613,7 @@ type KeyChange struct {
 
 func (x *KeyChange) Reset() {
 	*x = KeyChange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5549,7 +5625,7 @@ func (x *KeyChange) String() string {
 func (*KeyChange) ProtoMessage() {}
 
 func (x *KeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5562,7 +5638,7 @@ func (x *KeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChange.ProtoReflect.Descriptor instead.
 func (*KeyChange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{63}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *KeyChange) GetEntry() *KeyValue {
@@ -5605,7 +5681,7 @@ type KeyspaceLink struct {
 
 func (x *KeyspaceLink) Reset() {
 	*x = KeyspaceLink{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5617,7 +5693,7 @@ func (x *KeyspaceLink) String() string {
 func (*KeyspaceLink) ProtoMessage() {}
 
 func (x *KeyspaceLink) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5630,7 +5706,7 @@ func (x *KeyspaceLink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceLink.ProtoReflect.Descriptor instead.
 func (*KeyspaceLink) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{64}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *KeyspaceLink) GetRole() LinkRole {
@@ -5672,7 +5748,7 @@ type KeyspaceLineage struct {
 
 func (x *KeyspaceLineage) Reset() {
 	*x = KeyspaceLineage{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5684,7 +5760,7 @@ func (x *KeyspaceLineage) String() string {
 func (*KeyspaceLineage) ProtoMessage() {}
 
 func (x *KeyspaceLineage) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5697,7 +5773,7 @@ func (x *KeyspaceLineage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceLineage.ProtoReflect.Descriptor instead.
 func (*KeyspaceLineage) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{65}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *KeyspaceLineage) GetGeneration() uint64 {
@@ -5734,7 +5810,7 @@ type EtcdKeyspace struct {
 
 func (x *EtcdKeyspace) Reset() {
 	*x = EtcdKeyspace{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5746,7 +5822,7 @@ func (x *EtcdKeyspace) String() string {
 func (*EtcdKeyspace) ProtoMessage() {}
 
 func (x *EtcdKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5759,7 +5835,7 @@ func (x *EtcdKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdKeyspace.ProtoReflect.Descriptor instead.
 func (*EtcdKeyspace) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{66}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *EtcdKeyspace) GetGeneration() uint64 {
@@ -5806,7 +5882,7 @@ type VoterSet struct {
 
 func (x *VoterSet) Reset() {
 	*x = VoterSet{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5818,7 +5894,7 @@ func (x *VoterSet) String() string {
 func (*VoterSet) ProtoMessage() {}
 
 func (x *VoterSet) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5831,7 +5907,7 @@ func (x *VoterSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VoterSet.ProtoReflect.Descriptor instead.
 func (*VoterSet) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{67}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *VoterSet) GetNodeIds() []uint64 {
@@ -5853,7 +5929,7 @@ type ReadOptions struct {
 
 func (x *ReadOptions) Reset() {
 	*x = ReadOptions{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5865,7 +5941,7 @@ func (x *ReadOptions) String() string {
 func (*ReadOptions) ProtoMessage() {}
 
 func (x *ReadOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5878,7 +5954,7 @@ func (x *ReadOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadOptions.ProtoReflect.Descriptor instead.
 func (*ReadOptions) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{68}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ReadOptions) GetConsistency() Consistency {
@@ -5924,7 +6000,7 @@ type Expiry struct {
 
 func (x *Expiry) Reset() {
 	*x = Expiry{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5936,7 +6012,7 @@ func (x *Expiry) String() string {
 func (*Expiry) ProtoMessage() {}
 
 func (x *Expiry) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5949,7 +6025,7 @@ func (x *Expiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Expiry.ProtoReflect.Descriptor instead.
 func (*Expiry) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{69}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *Expiry) GetWhen() isExpiry_When {
@@ -6043,7 +6119,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6055,7 +6131,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6068,7 +6144,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{70}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *Condition) GetKey() []byte {
@@ -6224,7 +6300,7 @@ type WriteOperation struct {
 
 func (x *WriteOperation) Reset() {
 	*x = WriteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6236,7 +6312,7 @@ func (x *WriteOperation) String() string {
 func (*WriteOperation) ProtoMessage() {}
 
 func (x *WriteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6249,7 +6325,7 @@ func (x *WriteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOperation.ProtoReflect.Descriptor instead.
 func (*WriteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{71}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *WriteOperation) GetOperation() isWriteOperation_Operation {
@@ -6333,7 +6409,7 @@ type KeptRange struct {
 
 func (x *KeptRange) Reset() {
 	*x = KeptRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6345,7 +6421,7 @@ func (x *KeptRange) String() string {
 func (*KeptRange) ProtoMessage() {}
 
 func (x *KeptRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6358,7 +6434,7 @@ func (x *KeptRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptRange.ProtoReflect.Descriptor instead.
 func (*KeptRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{72}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *KeptRange) GetStart() []byte {
@@ -6387,7 +6463,7 @@ type SnapshotPin struct {
 
 func (x *SnapshotPin) Reset() {
 	*x = SnapshotPin{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6399,7 +6475,7 @@ func (x *SnapshotPin) String() string {
 func (*SnapshotPin) ProtoMessage() {}
 
 func (x *SnapshotPin) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6412,7 +6488,7 @@ func (x *SnapshotPin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotPin.ProtoReflect.Descriptor instead.
 func (*SnapshotPin) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{73}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *SnapshotPin) GetId() uint64 {
@@ -6452,7 +6528,7 @@ type EtcdCall struct {
 
 func (x *EtcdCall) Reset() {
 	*x = EtcdCall{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6464,7 +6540,7 @@ func (x *EtcdCall) String() string {
 func (*EtcdCall) ProtoMessage() {}
 
 func (x *EtcdCall) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6477,7 +6553,7 @@ func (x *EtcdCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdCall.ProtoReflect.Descriptor instead.
 func (*EtcdCall) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{74}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *EtcdCall) GetUnused() []*EtcdCall {
@@ -6499,7 +6575,7 @@ type ResponseHeader struct {
 
 func (x *ResponseHeader) Reset() {
 	*x = ResponseHeader{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6511,7 +6587,7 @@ func (x *ResponseHeader) String() string {
 func (*ResponseHeader) ProtoMessage() {}
 
 func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6524,7 +6600,7 @@ func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResponseHeader.ProtoReflect.Descriptor instead.
 func (*ResponseHeader) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{75}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *ResponseHeader) GetShardId() uint64 {
@@ -6571,7 +6647,7 @@ type KeyValue struct {
 
 func (x *KeyValue) Reset() {
 	*x = KeyValue{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6583,7 +6659,7 @@ func (x *KeyValue) String() string {
 func (*KeyValue) ProtoMessage() {}
 
 func (x *KeyValue) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6596,7 +6672,7 @@ func (x *KeyValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValue.ProtoReflect.Descriptor instead.
 func (*KeyValue) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{76}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *KeyValue) GetKey() []byte {
@@ -6666,7 +6742,7 @@ type BoundViolation struct {
 
 func (x *BoundViolation) Reset() {
 	*x = BoundViolation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6678,7 +6754,7 @@ func (x *BoundViolation) String() string {
 func (*BoundViolation) ProtoMessage() {}
 
 func (x *BoundViolation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6691,7 +6767,7 @@ func (x *BoundViolation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BoundViolation.ProtoReflect.Descriptor instead.
 func (*BoundViolation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{77}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *BoundViolation) GetOperation() uint32 {
@@ -6725,7 +6801,7 @@ type RefusedAdd struct {
 
 func (x *RefusedAdd) Reset() {
 	*x = RefusedAdd{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6737,7 +6813,7 @@ func (x *RefusedAdd) String() string {
 func (*RefusedAdd) ProtoMessage() {}
 
 func (x *RefusedAdd) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6750,7 +6826,7 @@ func (x *RefusedAdd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedAdd.ProtoReflect.Descriptor instead.
 func (*RefusedAdd) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{78}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *RefusedAdd) GetPosition() uint32 {
@@ -6776,7 +6852,7 @@ type EtcdReply struct {
 
 func (x *EtcdReply) Reset() {
 	*x = EtcdReply{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6788,7 +6864,7 @@ func (x *EtcdReply) String() string {
 func (*EtcdReply) ProtoMessage() {}
 
 func (x *EtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6801,7 +6877,7 @@ func (x *EtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdReply.ProtoReflect.Descriptor instead.
 func (*EtcdReply) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{79}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *EtcdReply) GetUnused() []*EtcdReply {
@@ -6823,7 +6899,7 @@ type PutOperation struct {
 
 func (x *PutOperation) Reset() {
 	*x = PutOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6835,7 +6911,7 @@ func (x *PutOperation) String() string {
 func (*PutOperation) ProtoMessage() {}
 
 func (x *PutOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6848,7 +6924,7 @@ func (x *PutOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOperation.ProtoReflect.Descriptor instead.
 func (*PutOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{80}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *PutOperation) GetKey() []byte {
@@ -6888,7 +6964,7 @@ type DeleteOperation struct {
 
 func (x *DeleteOperation) Reset() {
 	*x = DeleteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6900,7 +6976,7 @@ func (x *DeleteOperation) String() string {
 func (*DeleteOperation) ProtoMessage() {}
 
 func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6913,7 +6989,7 @@ func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOperation.ProtoReflect.Descriptor instead.
 func (*DeleteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{81}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *DeleteOperation) GetKey() []byte {
@@ -6933,7 +7009,7 @@ type ExpireOperation struct {
 
 func (x *ExpireOperation) Reset() {
 	*x = ExpireOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6945,7 +7021,7 @@ func (x *ExpireOperation) String() string {
 func (*ExpireOperation) ProtoMessage() {}
 
 func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6958,7 +7034,7 @@ func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOperation.ProtoReflect.Descriptor instead.
 func (*ExpireOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{82}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *ExpireOperation) GetKey() []byte {
@@ -6989,7 +7065,7 @@ type AddOperation struct {
 
 func (x *AddOperation) Reset() {
 	*x = AddOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7001,7 +7077,7 @@ func (x *AddOperation) String() string {
 func (*AddOperation) ProtoMessage() {}
 
 func (x *AddOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7014,7 +7090,7 @@ func (x *AddOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddOperation.ProtoReflect.Descriptor instead.
 func (*AddOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{83}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *AddOperation) GetKey() []byte {
@@ -7069,7 +7145,7 @@ type EtcdVersion struct {
 
 func (x *EtcdVersion) Reset() {
 	*x = EtcdVersion{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7081,7 +7157,7 @@ func (x *EtcdVersion) String() string {
 func (*EtcdVersion) ProtoMessage() {}
 
 func (x *EtcdVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7094,7 +7170,7 @@ func (x *EtcdVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdVersion.ProtoReflect.Descriptor instead.
 func (*EtcdVersion) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{84}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *EtcdVersion) GetCreateRevision() int64 {
@@ -7180,9 +7256,16 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\"\x16\n" +
 	"\x14ListKeyspacesRequest\"[\n" +
 	"\x15ListKeyspacesResponse\x12B\n" +
-	"\tkeyspaces\x18\x01 \x03(\v2$.example.kv.internal.KeyspaceListingR\tkeyspaces\"+\n" +
+	"\tkeyspaces\x18\x01 \x03(\v2$.example.kv.internal.KeyspaceListingR\tkeyspaces\"\x95\x01\n" +
 	"\x15DeleteKeyspaceRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"S\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12$\n" +
+	"\vkeyspace_id\x18\x02 \x01(\rH\x00R\n" +
+	"keyspaceId\x88\x01\x01\x12#\n" +
+	"\n" +
+	"generation\x18\x03 \x01(\x04H\x01R\n" +
+	"generation\x88\x01\x01B\x0e\n" +
+	"\f_keyspace_idB\r\n" +
+	"\v_generation\"S\n" +
 	"\x16DeleteKeyspaceResponse\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\"\xbc\b\n" +
 	"\fPipelineCall\x12\x0e\n" +
@@ -7226,7 +7309,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x04etcd\x18\x10 \x01(\v2!.example.kv.internal.EtcdResponseH\x00R\x04etcd\x12Y\n" +
 	"\x10release_snapshot\x18\x11 \x01(\v2,.example.kv.internal.ReleaseSnapshotResponseH\x00R\x0freleaseSnapshotB\n" +
 	"\n" +
-	"\bresponse\"\xf4\x04\n" +
+	"\bresponse\"\xc8\x05\n" +
 	"\rRequestHeader\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1a\n" +
@@ -7248,7 +7331,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\flease_caller\x18\x0e \x01(\v2 .example.kv.internal.LeaseCallerR\vleaseCaller\x12 \n" +
 	"\vmaintenance\x18\x0f \x01(\bR\vmaintenance\x12*\n" +
 	"\x11uses_disk_reserve\x18\x10 \x01(\bR\x0fusesDiskReserve\x12\x16\n" +
-	"\x06ingest\x18\x11 \x01(\bR\x06ingest\"\xeb\x01\n" +
+	"\x06ingest\x18\x11 \x01(\bR\x06ingest\x12R\n" +
+	"\x11keyspace_identity\x18\x12 \x01(\v2%.example.kv.internal.KeyspaceIdentityR\x10keyspaceIdentity\"\xeb\x01\n" +
 	"\n" +
 	"ShardRoute\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
@@ -7516,7 +7600,12 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x04user\x18\x01 \x01(\x04R\x04user\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x10\n" +
 	"\x03own\x18\x03 \x03(\x06R\x03own\x12$\n" +
-	"\x0eown_or_unowned\x18\x04 \x03(\x06R\fownOrUnowned\"W\n" +
+	"\x0eown_or_unowned\x18\x04 \x03(\x06R\fownOrUnowned\"B\n" +
+	"\x10KeyspaceIdentity\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\rR\x02id\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x02 \x01(\x04R\n" +
+	"generation\"W\n" +
 	"\fRouteReplica\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x14\n" +
@@ -7712,7 +7801,7 @@ func file_example_com_kv_internal_pb_messages_proto_rawDescGZIP() []byte {
 }
 
 var file_example_com_kv_internal_pb_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 85)
+var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 86)
 var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(KeyspaceKind)(0),               // 0: example.kv.internal.KeyspaceKind
 	(AuditLevel)(0),                 // 1: example.kv.internal.AuditLevel
@@ -7782,33 +7871,34 @@ var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(*Session)(nil),                 // 65: example.kv.internal.Session
 	(*TraceContext)(nil),            // 66: example.kv.internal.TraceContext
 	(*LeaseCaller)(nil),             // 67: example.kv.internal.LeaseCaller
-	(*RouteReplica)(nil),            // 68: example.kv.internal.RouteReplica
-	(*UserRange)(nil),               // 69: example.kv.internal.UserRange
-	(*WatchPosition)(nil),           // 70: example.kv.internal.WatchPosition
-	(*SlotRange)(nil),               // 71: example.kv.internal.SlotRange
-	(*KeyChange)(nil),               // 72: example.kv.internal.KeyChange
-	(*KeyspaceLink)(nil),            // 73: example.kv.internal.KeyspaceLink
-	(*KeyspaceLineage)(nil),         // 74: example.kv.internal.KeyspaceLineage
-	(*EtcdKeyspace)(nil),            // 75: example.kv.internal.EtcdKeyspace
-	(*VoterSet)(nil),                // 76: example.kv.internal.VoterSet
-	(*ReadOptions)(nil),             // 77: example.kv.internal.ReadOptions
-	(*Expiry)(nil),                  // 78: example.kv.internal.Expiry
-	(*Condition)(nil),               // 79: example.kv.internal.Condition
-	(*WriteOperation)(nil),          // 80: example.kv.internal.WriteOperation
-	(*KeptRange)(nil),               // 81: example.kv.internal.KeptRange
-	(*SnapshotPin)(nil),             // 82: example.kv.internal.SnapshotPin
-	(*EtcdCall)(nil),                // 83: example.kv.internal.EtcdCall
-	(*ResponseHeader)(nil),          // 84: example.kv.internal.ResponseHeader
-	(*KeyValue)(nil),                // 85: example.kv.internal.KeyValue
-	(*BoundViolation)(nil),          // 86: example.kv.internal.BoundViolation
-	(*RefusedAdd)(nil),              // 87: example.kv.internal.RefusedAdd
-	(*EtcdReply)(nil),               // 88: example.kv.internal.EtcdReply
-	(*PutOperation)(nil),            // 89: example.kv.internal.PutOperation
-	(*DeleteOperation)(nil),         // 90: example.kv.internal.DeleteOperation
-	(*ExpireOperation)(nil),         // 91: example.kv.internal.ExpireOperation
-	(*AddOperation)(nil),            // 92: example.kv.internal.AddOperation
-	(*EtcdVersion)(nil),             // 93: example.kv.internal.EtcdVersion
-	(*anypb.Any)(nil),               // 94: google.protobuf.Any
+	(*KeyspaceIdentity)(nil),        // 68: example.kv.internal.KeyspaceIdentity
+	(*RouteReplica)(nil),            // 69: example.kv.internal.RouteReplica
+	(*UserRange)(nil),               // 70: example.kv.internal.UserRange
+	(*WatchPosition)(nil),           // 71: example.kv.internal.WatchPosition
+	(*SlotRange)(nil),               // 72: example.kv.internal.SlotRange
+	(*KeyChange)(nil),               // 73: example.kv.internal.KeyChange
+	(*KeyspaceLink)(nil),            // 74: example.kv.internal.KeyspaceLink
+	(*KeyspaceLineage)(nil),         // 75: example.kv.internal.KeyspaceLineage
+	(*EtcdKeyspace)(nil),            // 76: example.kv.internal.EtcdKeyspace
+	(*VoterSet)(nil),                // 77: example.kv.internal.VoterSet
+	(*ReadOptions)(nil),             // 78: example.kv.internal.ReadOptions
+	(*Expiry)(nil),                  // 79: example.kv.internal.Expiry
+	(*Condition)(nil),               // 80: example.kv.internal.Condition
+	(*WriteOperation)(nil),          // 81: example.kv.internal.WriteOperation
+	(*KeptRange)(nil),               // 82: example.kv.internal.KeptRange
+	(*SnapshotPin)(nil),             // 83: example.kv.internal.SnapshotPin
+	(*EtcdCall)(nil),                // 84: example.kv.internal.EtcdCall
+	(*ResponseHeader)(nil),          // 85: example.kv.internal.ResponseHeader
+	(*KeyValue)(nil),                // 86: example.kv.internal.KeyValue
+	(*BoundViolation)(nil),          // 87: example.kv.internal.BoundViolation
+	(*RefusedAdd)(nil),              // 88: example.kv.internal.RefusedAdd
+	(*EtcdReply)(nil),               // 89: example.kv.internal.EtcdReply
+	(*PutOperation)(nil),            // 90: example.kv.internal.PutOperation
+	(*DeleteOperation)(nil),         // 91: example.kv.internal.DeleteOperation
+	(*ExpireOperation)(nil),         // 92: example.kv.internal.ExpireOperation
+	(*AddOperation)(nil),            // 93: example.kv.internal.AddOperation
+	(*EtcdVersion)(nil),             // 94: example.kv.internal.EtcdVersion
+	(*anypb.Any)(nil),               // 95: google.protobuf.Any
 }
 var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	24,  // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
@@ -7862,106 +7952,107 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	65,  // 48: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
 	66,  // 49: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
 	67,  // 50: example.kv.internal.RequestHeader.lease_caller:type_name -> example.kv.internal.LeaseCaller
-	68,  // 51: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
-	26,  // 52: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
-	69,  // 53: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
-	70,  // 54: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
-	71,  // 55: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
-	70,  // 56: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
-	72,  // 57: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
-	70,  // 58: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
-	94,  // 59: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
-	0,   // 60: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
-	3,   // 61: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
-	1,   // 62: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
-	4,   // 63: example.kv.internal.Keyspace.split:type_name -> example.kv.internal.SplitMode
-	73,  // 64: example.kv.internal.Keyspace.link:type_name -> example.kv.internal.KeyspaceLink
-	74,  // 65: example.kv.internal.Keyspace.lineage:type_name -> example.kv.internal.KeyspaceLineage
-	75,  // 66: example.kv.internal.Keyspace.etcd:type_name -> example.kv.internal.EtcdKeyspace
-	76,  // 67: example.kv.internal.Keyspace.former_voters:type_name -> example.kv.internal.VoterSet
-	33,  // 68: example.kv.internal.KeyspaceListing.keyspace:type_name -> example.kv.internal.Keyspace
-	26,  // 69: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
-	77,  // 70: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 71: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
-	78,  // 72: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 73: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 74: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
-	79,  // 75: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
-	78,  // 76: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 77: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
-	77,  // 78: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 79: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
-	79,  // 80: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
-	80,  // 81: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
-	26,  // 82: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
-	77,  // 83: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 84: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
-	5,   // 85: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
-	79,  // 86: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
-	80,  // 87: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
-	80,  // 88: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	81,  // 89: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
-	82,  // 90: example.kv.internal.ParticipateRequest.pin:type_name -> example.kv.internal.SnapshotPin
-	26,  // 91: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
-	82,  // 92: example.kv.internal.TakeSnapshotRequest.pin:type_name -> example.kv.internal.SnapshotPin
-	26,  // 93: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 94: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
-	79,  // 95: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
-	80,  // 96: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
-	80,  // 97: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	26,  // 98: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 99: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
-	78,  // 100: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 101: example.kv.internal.EtcdRequest.header:type_name -> example.kv.internal.RequestHeader
-	83,  // 102: example.kv.internal.EtcdRequest.call:type_name -> example.kv.internal.EtcdCall
-	26,  // 103: example.kv.internal.ReleaseSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
-	81,  // 104: example.kv.internal.ReleaseSnapshotRequest.kept:type_name -> example.kv.internal.KeptRange
-	84,  // 105: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 106: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
-	84,  // 107: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 108: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 109: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 110: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
-	84,  // 111: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 112: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
-	84,  // 113: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 114: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
-	86,  // 115: example.kv.internal.BatchWriteResponse.bound_violation:type_name -> example.kv.internal.BoundViolation
-	84,  // 116: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 117: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
-	84,  // 118: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
-	6,   // 119: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
-	85,  // 120: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
-	87,  // 121: example.kv.internal.ParticipateResponse.refused_add:type_name -> example.kv.internal.RefusedAdd
-	84,  // 122: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 123: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 124: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 125: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 126: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 127: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
-	88,  // 128: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
-	84,  // 129: example.kv.internal.ReleaseSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 130: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
-	85,  // 131: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
-	7,   // 132: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
-	8,   // 133: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
-	81,  // 134: example.kv.internal.Condition.no_other_heads:type_name -> example.kv.internal.KeptRange
-	89,  // 135: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
-	90,  // 136: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
-	91,  // 137: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
-	92,  // 138: example.kv.internal.WriteOperation.add:type_name -> example.kv.internal.AddOperation
-	83,  // 139: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
-	93,  // 140: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
-	88,  // 141: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
-	78,  // 142: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
-	93,  // 143: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
-	78,  // 144: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
-	78,  // 145: example.kv.internal.AddOperation.expiry:type_name -> example.kv.internal.Expiry
-	146, // [146:146] is the sub-list for method output_type
-	146, // [146:146] is the sub-list for method input_type
-	146, // [146:146] is the sub-list for extension type_name
-	146, // [146:146] is the sub-list for extension extendee
-	0,   // [0:146] is the sub-list for field type_name
+	68,  // 51: example.kv.internal.RequestHeader.keyspace_identity:type_name -> example.kv.internal.KeyspaceIdentity
+	69,  // 52: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
+	26,  // 53: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
+	70,  // 54: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
+	71,  // 55: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
+	72,  // 56: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
+	71,  // 57: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
+	73,  // 58: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
+	71,  // 59: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
+	95,  // 60: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
+	0,   // 61: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
+	3,   // 62: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
+	1,   // 63: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
+	4,   // 64: example.kv.internal.Keyspace.split:type_name -> example.kv.internal.SplitMode
+	74,  // 65: example.kv.internal.Keyspace.link:type_name -> example.kv.internal.KeyspaceLink
+	75,  // 66: example.kv.internal.Keyspace.lineage:type_name -> example.kv.internal.KeyspaceLineage
+	76,  // 67: example.kv.internal.Keyspace.etcd:type_name -> example.kv.internal.EtcdKeyspace
+	77,  // 68: example.kv.internal.Keyspace.former_voters:type_name -> example.kv.internal.VoterSet
+	33,  // 69: example.kv.internal.KeyspaceListing.keyspace:type_name -> example.kv.internal.Keyspace
+	26,  // 70: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
+	78,  // 71: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 72: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
+	79,  // 73: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 74: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 75: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
+	80,  // 76: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
+	79,  // 77: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 78: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
+	78,  // 79: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 80: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
+	80,  // 81: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
+	81,  // 82: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
+	26,  // 83: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
+	78,  // 84: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 85: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
+	5,   // 86: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
+	80,  // 87: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
+	81,  // 88: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
+	81,  // 89: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	82,  // 90: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
+	83,  // 91: example.kv.internal.ParticipateRequest.pin:type_name -> example.kv.internal.SnapshotPin
+	26,  // 92: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
+	83,  // 93: example.kv.internal.TakeSnapshotRequest.pin:type_name -> example.kv.internal.SnapshotPin
+	26,  // 94: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 95: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
+	80,  // 96: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
+	81,  // 97: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
+	81,  // 98: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	26,  // 99: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 100: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
+	79,  // 101: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 102: example.kv.internal.EtcdRequest.header:type_name -> example.kv.internal.RequestHeader
+	84,  // 103: example.kv.internal.EtcdRequest.call:type_name -> example.kv.internal.EtcdCall
+	26,  // 104: example.kv.internal.ReleaseSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
+	82,  // 105: example.kv.internal.ReleaseSnapshotRequest.kept:type_name -> example.kv.internal.KeptRange
+	85,  // 106: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	86,  // 107: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
+	85,  // 108: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 109: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 110: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	86,  // 111: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
+	85,  // 112: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	86,  // 113: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
+	85,  // 114: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	86,  // 115: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
+	87,  // 116: example.kv.internal.BatchWriteResponse.bound_violation:type_name -> example.kv.internal.BoundViolation
+	85,  // 117: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
+	86,  // 118: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
+	85,  // 119: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
+	6,   // 120: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
+	86,  // 121: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
+	88,  // 122: example.kv.internal.ParticipateResponse.refused_add:type_name -> example.kv.internal.RefusedAdd
+	85,  // 123: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 124: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 125: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 126: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 127: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 128: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
+	89,  // 129: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
+	85,  // 130: example.kv.internal.ReleaseSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	86,  // 131: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
+	86,  // 132: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
+	7,   // 133: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
+	8,   // 134: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
+	82,  // 135: example.kv.internal.Condition.no_other_heads:type_name -> example.kv.internal.KeptRange
+	90,  // 136: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
+	91,  // 137: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
+	92,  // 138: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
+	93,  // 139: example.kv.internal.WriteOperation.add:type_name -> example.kv.internal.AddOperation
+	84,  // 140: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
+	94,  // 141: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
+	89,  // 142: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
+	79,  // 143: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
+	94,  // 144: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
+	79,  // 145: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
+	79,  // 146: example.kv.internal.AddOperation.expiry:type_name -> example.kv.internal.Expiry
+	147, // [147:147] is the sub-list for method output_type
+	147, // [147:147] is the sub-list for method input_type
+	147, // [147:147] is the sub-list for extension type_name
+	147, // [147:147] is the sub-list for extension extendee
+	0,   // [0:147] is the sub-list for field type_name
 }
 
 func init() { file_example_com_kv_internal_pb_messages_proto_init() }
@@ -7979,6 +8070,7 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*WatchResponse_Ended)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[9].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[13].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[15].OneofWrappers = []any{
 		(*PipelineCall_Get)(nil),
 		(*PipelineCall_Put)(nil),
@@ -8023,13 +8115,13 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[29].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[32].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[47].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[69].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[70].OneofWrappers = []any{
 		(*Expiry_AfterMs)(nil),
 		(*Expiry_AtMs)(nil),
 		(*Expiry_LeaseMs)(nil),
 		(*Expiry_LeaseId)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[70].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[71].OneofWrappers = []any{
 		(*Condition_Value)(nil),
 		(*Condition_CommitTimestamp)(nil),
 		(*Condition_Exists)(nil),
@@ -8039,22 +8131,22 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*Condition_AbsentUntilMs)(nil),
 		(*Condition_NoOtherHeads)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[71].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[72].OneofWrappers = []any{
 		(*WriteOperation_Put)(nil),
 		(*WriteOperation_Delete)(nil),
 		(*WriteOperation_Expire)(nil),
 		(*WriteOperation_Add)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[76].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[78].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[83].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[77].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[79].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[84].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_example_com_kv_internal_pb_messages_proto_rawDesc), len(file_example_com_kv_internal_pb_messages_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   85,
+			NumMessages:   86,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -124,7 +124,7 @@ class Session(_message.Message):
     def __init__(self, client_id: _Optional[bytes] = ..., sequence: _Optional[int] = ..., lowest_unfinished: _Optional[int] = ...) -> None: ...
 
 class RequestHeader(_message.Message):
-    __slots__ = ("cluster_id", "keyspace", "shard_id", "epoch", "timeout_ms", "wrong_node", "session", "hops", "began", "reserve", "seen_timestamp", "link", "trace", "lease_caller", "maintenance", "uses_disk_reserve", "ingest")
+    __slots__ = ("cluster_id", "keyspace", "shard_id", "epoch", "timeout_ms", "wrong_node", "session", "hops", "began", "reserve", "seen_timestamp", "link", "trace", "lease_caller", "maintenance", "uses_disk_reserve", "ingest", "keyspace_identity")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -142,6 +142,7 @@ class RequestHeader(_message.Message):
     MAINTENANCE_FIELD_NUMBER: _ClassVar[int]
     USES_DISK_RESERVE_FIELD_NUMBER: _ClassVar[int]
     INGEST_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_IDENTITY_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     keyspace: str
     shard_id: int
@@ -159,7 +160,16 @@ class RequestHeader(_message.Message):
     maintenance: bool
     uses_disk_reserve: bool
     ingest: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., keyspace: _Optional[str] = ..., shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., wrong_node: _Optional[_Union[WrongNode, str]] = ..., session: _Optional[_Union[Session, _Mapping]] = ..., hops: _Optional[int] = ..., began: _Optional[int] = ..., reserve: _Optional[int] = ..., seen_timestamp: _Optional[int] = ..., link: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., lease_caller: _Optional[_Union[LeaseCaller, _Mapping]] = ..., maintenance: _Optional[bool] = ..., uses_disk_reserve: _Optional[bool] = ..., ingest: _Optional[bool] = ...) -> None: ...
+    keyspace_identity: KeyspaceIdentity
+    def __init__(self, cluster_id: _Optional[str] = ..., keyspace: _Optional[str] = ..., shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., wrong_node: _Optional[_Union[WrongNode, str]] = ..., session: _Optional[_Union[Session, _Mapping]] = ..., hops: _Optional[int] = ..., began: _Optional[int] = ..., reserve: _Optional[int] = ..., seen_timestamp: _Optional[int] = ..., link: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., lease_caller: _Optional[_Union[LeaseCaller, _Mapping]] = ..., maintenance: _Optional[bool] = ..., uses_disk_reserve: _Optional[bool] = ..., ingest: _Optional[bool] = ..., keyspace_identity: _Optional[_Union[KeyspaceIdentity, _Mapping]] = ...) -> None: ...
+
+class KeyspaceIdentity(_message.Message):
+    __slots__ = ("id", "generation")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    generation: int
+    def __init__(self, id: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class LeaseCaller(_message.Message):
     __slots__ = ("user", "name", "own", "own_or_unowned")
@@ -1163,10 +1173,14 @@ class ListKeyspacesResponse(_message.Message):
     def __init__(self, keyspaces: _Optional[_Iterable[_Union[KeyspaceListing, _Mapping]]] = ...) -> None: ...
 
 class DeleteKeyspaceRequest(_message.Message):
-    __slots__ = ("name",)
+    __slots__ = ("name", "keyspace_id", "generation")
     NAME_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
     name: str
-    def __init__(self, name: _Optional[str] = ...) -> None: ...
+    keyspace_id: int
+    generation: int
+    def __init__(self, name: _Optional[str] = ..., keyspace_id: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class DeleteKeyspaceResponse(_message.Message):
     __slots__ = ("keyspace",)

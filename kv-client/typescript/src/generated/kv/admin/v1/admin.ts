@@ -143,6 +143,8 @@ export interface ListKeyspacesResponse {
 
 export interface DeleteKeyspaceRequest {
   name: string;
+  keyspaceId?: number | undefined;
+  generation?: bigint | undefined;
 }
 
 export interface DeleteKeyspaceResponse {
@@ -1165,13 +1167,22 @@ export const ListKeyspacesResponse: MessageFns<ListKeyspacesResponse> = {
 };
 
 function createBaseDeleteKeyspaceRequest(): DeleteKeyspaceRequest {
-  return { name: "" };
+  return { name: "", keyspaceId: undefined, generation: undefined };
 }
 
 export const DeleteKeyspaceRequest: MessageFns<DeleteKeyspaceRequest> = {
   encode(message: DeleteKeyspaceRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     if (message.name !== "") {
       writer.uint32(10).string(message.name);
+    }
+    if (message.keyspaceId !== undefined) {
+      writer.uint32(16).uint32(message.keyspaceId);
+    }
+    if (message.generation !== undefined) {
+      if (BigInt.asUintN(64, message.generation) !== message.generation) {
+        throw new globalThis.Error("value provided for field message.generation of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.generation);
     }
     return writer;
   },
@@ -1195,6 +1206,22 @@ export const DeleteKeyspaceRequest: MessageFns<DeleteKeyspaceRequest> = {
             }
 
             message.name = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.keyspaceId = reader.uint32();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.generation = reader.uint64() as bigint;
             continue;
           }
         }
