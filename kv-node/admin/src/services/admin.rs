@@ -9,6 +9,7 @@
 
 mod first_use;
 mod at_leader;
+mod leader_transfer;
 mod gather;
 mod audit;
 mod audit_calls;
@@ -23,11 +24,9 @@ mod disk;
 mod loads;
 mod subjects;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_node_base::refusals::refused;
 use kv_node_base::time::now_ms;
 use kv_node_base::version;
 use kv_node_catalog::records::runs;
@@ -37,7 +36,7 @@ use kv_node_state::node::NodeShared;
 use kv_node_state::node::status::node_status;
 use kv_node_state::services::peer::lost;
 use kv_proto::errors::ServiceError;
-use kv_proto::ids::{NodeId, ReplicaId, ShardId};
+use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::admin::v1::admin_service_server::AdminService;
 use kv_proto::pb::admin::v1::{
     AddLearnerRequest, AddLearnerResponse, CancelActionRequest, CancelActionResponse, ChangeVotersRequest,
@@ -56,7 +55,7 @@ use kv_proto::pb::admin::v1::{
     UndrainNodeResponse, UpdateKeyspaceRequest, UpdateKeyspaceResponse, UpdateNodeRequest, UpdateNodeResponse,
 };
 use kv_proto::pb::raft::v1::replica_step_request::Step;
-use kv_proto::pb::raft::v1::{CheckStep, ReplicaStepRequest, TransferLeaderStep};
+use kv_proto::pb::raft::v1::{CheckStep, ReplicaStepRequest};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -136,33 +135,6 @@ impl AdminApi {
         self.commit_or_dry_run(request, decide).await
     }
 
-    async fn transfer(&self, message: &TransferLeaderRequest, until: Instant) -> Result<u64, ServiceError> {
-        let shard = ShardId(message.shard_id);
-        let info = self.shared.view.load().shard(shard).cloned().ok_or(ServiceError::ShardNotFound { shard })?;
-        let to = match message.to_node_id {
-            0 => self.best_successor(shard, until).await?,
-            node => {
-                let name = format!("of shard {shard} on node {node}");
-                let missing = || ServiceError::NotFound { what: "replica".into(), name };
-                info.replica_on(NodeId(node)).ok_or_else(missing)?
-            }
-        };
-        let target = info.descriptor.replicas.iter().find(|replica| replica.replica_id == to.0);
-        let (leader, _) = gather::leader(&self.shared, shard, until).await?;
-        let request = ReplicaStepRequest {
-            cluster_id: self.shared.cluster_id().to_owned(),
-            shard_id: shard.0,
-            planned_epoch: if message.epoch == 0 { info.descriptor.epoch } else { message.epoch },
-            step: Some(Step::TransferLeader(TransferLeaderStep { replica_id: to.0 })),
-        };
-        let within = until.saturating_duration_since(Instant::now());
-        match self.shared.peers.replica_step(NodeId(leader), request, within).await {
-            Err(ServiceError::Foreign { .. }) => Err(ServiceError::OutcomeUnknown { shard, retry_after: RETRY_DELAY }),
-            Err(error) => Err(error),
-            Ok(_) => Ok(target.map_or(0, |replica| replica.node_id)),
-        }
-    }
-
     async fn check(&self, message: &CheckShardRequest, until: Instant) -> Result<CheckShardResponse, ServiceError> {
         let shard = ShardId(message.shard_id);
         let info = self.shared.view.load().shard(shard).cloned().ok_or(ServiceError::ShardNotFound { shard })?;
@@ -180,16 +152,6 @@ impl AdminApi {
         };
         let response = self.shared.peers.replica_step(NodeId(leader), request, within).await?;
         Ok(response.check.unwrap_or_default())
-    }
-
-    async fn best_successor(&self, shard: ShardId, until: Instant) -> Result<ReplicaId, ServiceError> {
-        let (_, status) = gather::leader(&self.shared, shard, until).await?;
-        let voters: BTreeSet<u64> = status.voter_replica_ids.iter().copied().collect();
-        let successors = status.followers.iter().filter(|follower| voters.contains(&follower.replica_id));
-        let successor =
-            successors.max_by_key(|follower| follower.matched_index).map(|follower| ReplicaId(follower.replica_id));
-        let why = format!("shard {shard} has no other voter");
-        successor.ok_or(refused(why))
     }
 }
 
