@@ -220,7 +220,8 @@ impl RoutingState<'_> {
         Ok(Space::of(keyspace, self.view))
     }
 
-    /// Returns the current settings of the keyspace to which `header` was resolved. Fails if its name now means another.
+    /// Returns the current settings of the keyspace to which `header` was resolved. Fails if its name now means
+    /// another.
     #[inline]
     pub fn confirm(&self, space: &Space, header: &RequestHeader) -> Result<Space, ServiceError> {
         if space.catalog_version == self.view.version() {

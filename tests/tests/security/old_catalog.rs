@@ -21,7 +21,8 @@ use kv_workloads::resp::exchange;
 
 use self::ports::{Caller, redis_connection};
 
-/// The keyspaces of the native, Redis and etcd ports, with their options. `default` keeps its id when it is created again.
+/// The keyspaces of the native, Redis and etcd ports, with their options. `default` keeps its id when it is created
+/// again.
 const KEYSPACES: [(&str, &str); 3] = [("default", "--shards 2"), ("redis0", "--shards 1"), ("etcd", "--etcd")];
 
 /// Runs kvctl at node 1, which has the catalog, and returns its output.
@@ -38,7 +39,8 @@ async fn with_empty_node(settings: Settings) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Lets node 2 learn the newest catalog, and then keeps it from saving another, until the returned directory is removed.
+/// Lets node 2 learn the newest catalog, and then keeps it from saving another, until the returned directory is
+/// removed.
 async fn freeze_catalog(cluster: &Cluster) -> Result<PathBuf> {
     let newest = Admin::to(&cluster.node(1).address()).await?.catalog().await?.version;
     let obstacle = cluster.node(2).data_dir().join("catalog.tmp");

@@ -178,8 +178,8 @@ impl Databases {
 
 /// Fails unless all jobs were admitted for the keyspace `current`.
 ///
-/// A job for a missing database has only the grants for all keyspaces, and was neither audited nor charged to a tenant. It
-/// may therefore run in a keyspace without a policy, such as the one that it creates.
+/// A job for a missing database has only the grants for all keyspaces, and was neither audited nor charged to a tenant.
+/// It may therefore run in a keyspace without a policy, such as the one that it creates.
 pub(super) fn check_admitted<'j>(
     view: &CatalogView,
     current: KeyspaceIdentity,

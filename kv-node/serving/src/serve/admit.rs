@@ -1,6 +1,7 @@
 //! The order of the checks that a request passes on arrival.
 //!
-//! Invariants: the keyspace's name is resolved once, in the catalog that also authorizes the request and has its policy.
+//! Invariants: the keyspace's name is resolved once, in the catalog that also authorizes the request and has its
+//! policy.
 //!
 //! Not here: the checks themselves (`lease_access`, `policy`, `memory`).
 
@@ -80,8 +81,8 @@ impl Server {
         Ok(Admission { permit, space, cipher, lease_check, uses_leases, origin, deadline: arrived + timeout })
     }
 
-    /// Fails a request that was not admitted. If it names a shard that this node has yet to learn of, it instead waits for
-    /// a newer catalog, and is admitted by that one.
+    /// Fails a request that was not admitted. If it names a shard that this node has yet to learn of, it instead waits
+    /// for a newer catalog, and is admitted by that one.
     #[cold]
     pub(super) fn refuse_or_wait(
         &self,

@@ -1,7 +1,8 @@
 //! Ties the cursor of a scan or range deletion to the cluster and the keyspace generation that issued it.
 //!
-//! A cursor's fingerprint has only the keyspace's id, which a rebuilt cluster and every keyspace named `default` use again.
-//! The node that the client contacts therefore puts a prefix before the cursor, and removes it from the next request:
+//! A cursor's fingerprint has only the keyspace's id, which a rebuilt cluster and every keyspace named `default` use
+//! again. The node that the client contacts therefore puts a prefix before the cursor, and removes it from the next
+//! request:
 //!
 //! ```text
 //! 02 | CRC32C of the generation and the cluster id (4 bytes, big endian) | cursor

@@ -57,7 +57,8 @@ impl Server {
         self.execute_etcd(keyspace, &self.resolve_store(keyspace, store_id)?, call, timeout).await
     }
 
-    /// Finds the keyspace that holds the store in which a request or stream began. A restore may have replaced the first.
+    /// Finds the keyspace that holds the store in which a request or stream began. A restore may have replaced the
+    /// first.
     fn resolve_store(&self, name: &str, store_id: u32) -> Result<Space, ServiceError> {
         let view = self.shared.view.load();
         let keyspace = view.keyspace(name).filter(|keyspace| serves(keyspace) && keyspace.store_id() == store_id);

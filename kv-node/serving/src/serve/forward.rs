@@ -46,6 +46,7 @@ impl Server {
         deadline: Instant,
     ) -> Result<Response, ForwardFailure> {
         let RemoteTarget { shard, node, address, space } = target;
+        let tenant = space.tenant;
         let began = Instant::now();
         let is_write = requests::is_write(request);
         let has_session = requests::header(request).session.is_some();
@@ -59,7 +60,7 @@ impl Server {
         let connection = self.shared.peers.connection(address);
         let answer = tokio::select! {
             biased;
-            answer = connection.call_for_tenant(space.tenant, self.shared.cluster_id(), message, deadline) => Some(answer),
+            answer = connection.call_for_tenant(tenant, self.shared.cluster_id(), message, deadline) => Some(answer),
             () = self.shared.locator.superseded(shard.id(), *node, may_resend) => None,
         };
         let elapsed = began.elapsed();

@@ -178,7 +178,8 @@ impl Watcher {
         if self.header.hops == 0 {
             return keyspace.map_or(Ok(()), |keyspace| marker::check_generation(self.space.generation, keyspace));
         }
-        // A node that forwards a watch ends it by its own catalog. It may have missed an erasure, and still have the keys.
+        // A node that forwards a watch ends it by its own catalog. It may have missed an erasure, and still have the
+        // keys.
         let tenant = view.policies().tenant(space.tenant_id).filter(|_| !self.options.keys_only);
         Ok(tenant.map_or(Ok(()), |tenant| check_not_erased(tenant))?)
     }

@@ -165,7 +165,8 @@ async fn verify_cached_catalog(shared: &Arc<NodeShared>) {
     }
 }
 
-/// Verifies the cached catalog, and then updates the leader cache from local replicas and from all peers, until cancelled.
+/// Verifies the cached catalog, and then updates the leader cache from local replicas and from all peers, until
+/// cancelled.
 pub async fn follow_leaders(shared: Arc<NodeShared>, cancel: CancellationToken) {
     if shared.current.is_unverified() {
         let verification = tokio::time::timeout(VERIFICATION_TIMEOUT, verify_cached_catalog(&shared));

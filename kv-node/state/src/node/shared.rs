@@ -232,7 +232,8 @@ impl NodeShared {
         self.usable(tenant, self.key_store.data_key_cipher(tenant.tenant_id, &tenant.key_ids))
     }
 
-    /// Returns the tenant's cipher, or an error if the tenant was or may have been erased, or its keys have not arrived.
+    /// Returns the tenant's cipher, or an error if the tenant was or may have been erased, or its keys have not
+    /// arrived.
     fn usable<T>(&self, tenant: &Tenant, cipher: Option<T>) -> Result<T, ServiceError> {
         check_not_erased(tenant)?;
         if self.current.is_unverified() {

@@ -1,5 +1,5 @@
-//! Sends every data request of every port through node 2. The cases come from the gRPC and etcd schemas, the REST routes
-//! and Redis's `COMMAND`, so a new method or route fails the test until it has a request here.
+//! Sends every data request of every port through node 2. The cases come from the gRPC and etcd schemas, the REST
+//! routes and Redis's `COMMAND`, so a new method or route fails the test until it has a request here.
 
 use std::time::Duration;
 

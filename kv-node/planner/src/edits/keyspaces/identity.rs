@@ -18,7 +18,7 @@ pub fn check_identity(
         return Ok(());
     }
     Err(refused(format!(
-        "keyspace {name:?} was created, restored or recovered after the request was prepared: check that it is the one you \
-         mean, and repeat the request"
+        "keyspace {name:?} was created, restored or recovered after the request was prepared: check that it is the one \
+         you mean, and repeat the request"
     )))
 }

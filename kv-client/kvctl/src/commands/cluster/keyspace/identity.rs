@@ -1,5 +1,5 @@
-//! Binds a deletion or an update to the keyspace that kvctl has seen. A request that is delayed, as at a hung node, then
-//! cannot reach a later keyspace of the same name.
+//! Binds a deletion or an update to the keyspace that kvctl has seen. A request that is delayed, as at a hung node,
+//! then cannot reach a later keyspace of the same name.
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{DeleteKeyspaceRequest, Keyspace, UpdateKeyspaceRequest};
