@@ -6,9 +6,14 @@
 //!
 //! Not here: authorization for individual keys (`serve`, `requests`).
 
+use std::sync::Arc;
+
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_net::tls::authority::Holder;
 use kv_node_base::time::now_ms;
 use kv_node_state::connections::limits::Peer;
@@ -20,14 +25,20 @@ use kv_node_state::security::access::methods::{AccessRule, access_rule, word};
 use kv_node_state::security::access::permission_guard::PermissionGuard;
 use kv_node_state::security::audit::actor::Actor;
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::access::v1::{GetCallerRequest, SecurityMode};
+use kv_proto::pb::access::v1::{GetCallerRequest, SecurityMode, Verb};
 use kv_proto::rpc::Rpc as _;
 use tonic::Status;
 
 /// Attaches its caller to an authorized request. Rejects any other request, and audits it unless it is a login check.
-pub(super) fn admit(shared: &NodeShared, request: &mut Request) -> Result<(), Status> {
-    match authorize(shared, request) {
+pub(super) fn admit(shared: &Arc<NodeShared>, request: &mut Request) -> Result<(), Status> {
+    let rule = access_rule(request.uri().path());
+    match authorize(shared, request, rule) {
         Ok((caller, guard)) => {
+            if let Some(AccessRule::Cluster(verb)) = rule
+                && !matches!(caller, Caller::Node | Caller::Operator)
+            {
+                check_again_after_body(Arc::clone(shared), caller.clone(), verb, request);
+            }
             request.extensions_mut().insert(caller);
             if let Some((guard, actor)) = guard {
                 request.extensions_mut().insert(guard);
@@ -41,10 +52,27 @@ pub(super) fn admit(shared: &NodeShared, request: &mut Request) -> Result<(), St
             let peer = request.extensions().get();
             let who = caller(shared, peer, request).unwrap_or_default();
             // Omit unknown method names, so that a client cannot fill the log with invented ones.
-            audit_refusal(shared, &who, peer, access_rule(path).map_or("an unknown call", |_| call(path)), &error);
+            audit_refusal(shared, &who, peer, rule.map_or("an unknown call", |_| call(path)), &error);
             Err(error.into())
         }
     }
+}
+
+/// Makes the body of an administrative call end with an error if its caller has lost the permission by then. A client
+/// can delay the end of its request for as long as it likes.
+fn check_again_after_body(shared: Arc<NodeShared>, caller: Caller, verb: Verb, request: &mut Request) {
+    let peer = request.extensions().get::<Peer>().cloned();
+    let does = call(request.uri().path()).to_owned();
+    let check = stream::once(async move {
+        let permissions = shared.authenticate(&caller, &shared.view.load()).map_err(ServiceError::from);
+        permissions
+            .and_then(|permissions| permissions.may(verb, "make this call: the permission was revoked"))
+            .inspect_err(|error| audit_refusal(&shared, &caller, peer.as_ref(), &does, error))
+            .map(|()| Bytes::new())
+            .map_err(Status::from)
+    });
+    let body = std::mem::take(request.body_mut()).into_data_stream();
+    *request.body_mut() = Body::from_stream(body.chain(check.map_err(axum::Error::new)));
 }
 
 /// Identifies the caller of a request that is not for one of kv's services, by its token or else by its certificate. A
@@ -92,16 +120,17 @@ fn is_anonymous(request: &Request) -> bool {
 /// Whether the cluster accepts the caller's credentials, or needs none. [`admit`] also passes calls for which this is
 /// false: health checks, logins, and streams whose messages are refused one by one.
 pub(super) fn is_authenticated(shared: &NodeShared, request: &Request) -> bool {
-    authorize(shared, request).is_ok_and(|(caller, _)| caller.permissions(shared.view.load().access(), now_ms).is_ok())
+    authorize(shared, request, access_rule(request.uri().path()))
+        .is_ok_and(|(caller, _)| caller.permissions(shared.view.load().access(), now_ms).is_ok())
 }
 
 fn authorize(
     shared: &NodeShared,
     request: &Request,
+    access_rule: Option<AccessRule>,
 ) -> Result<(Caller, Option<(PermissionGuard, Actor)>), ServiceError> {
     let peer = request.extensions().get::<Peer>();
     let path = request.uri().path();
-    let access_rule = access_rule(path);
     if access_rule == Some(AccessRule::Public) {
         return Ok((Caller::Anonymous, None));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kv_client::latest::access::{
-    DeleteKeyRequest, DeleteRoleRequest, ExportTenantKeysRequest, ImportTenantKeysRequest, ListUsersRequest,
+    CreateNodeTokenRequest, DeleteKeyRequest, ExportTenantKeysRequest, ImportTenantKeysRequest, ListUsersRequest,
     SaveUserRequest,
 };
 use kv_proto::codec::BytesCodec;
@@ -21,7 +21,7 @@ use kv_tests::faults::network::rules::{Party, Rule};
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Request;
+use tonic::{Code, Request};
 
 use super::{create_key, events, one_node, run};
 
@@ -154,7 +154,7 @@ fn with_key<T>(message: T, key: &str) -> Result<Request<T>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_event_names_its_caller_although_her_api_key_is_deleted_during_the_call() -> Result<()> {
+async fn a_call_whose_api_key_is_deleted_before_its_request_ends_is_refused() -> Result<()> {
     let cluster = Cluster::start(one_node().secure()).await?;
     run(&cluster, 1, "user create ann --admin --no-password", 0).await?;
     let key = create_key(&cluster, "ann").await?;
@@ -166,18 +166,22 @@ async fn an_event_names_its_caller_although_her_api_key_is_deleted_during_the_ca
         let mut grpc = tonic::client::Grpc::new(channel.clone());
         grpc.ready().await?;
         let request = with_key(ReceiverStream::new(messages), &key.key)?;
-        anyhow::Ok(grpc.client_streaming(request, DeleteRoleRequest::PATH.parse()?, BytesCodec).await.is_ok())
+        let response = grpc.client_streaming(request, CreateNodeTokenRequest::PATH.parse()?, BytesCodec).await;
+        anyhow::Ok(response.err().map(|status| status.code()))
     };
     let deletion = async {
         let sender = sender;
         let mut access = AccessServiceClient::new(channel.clone());
         access.list_users(with_key(ListUsersRequest {}, &key.key)?).await?;
         access.delete_key(with_key(DeleteKeyRequest { key_id: key.key_id.clone() }, &key.key)?).await?;
-        anyhow::Ok(sender.send(encode(&DeleteRoleRequest { name: "none".into() })).await?)
+        anyhow::Ok(sender.send(encode(&CreateNodeTokenRequest::default())).await?)
     };
-    tokio::try_join!(slow_call, deletion)?;
-    let found = events(&cluster, "Delete").await?;
-    ensure!(found.len() == 2 && found.iter().all(|event| event["who"] == "user ann"), "{found:?}");
+    let (refusal, ()) = tokio::try_join!(slow_call, deletion)?;
+    ensure!(refusal == Some(Code::Unauthenticated), "{refusal:?}");
+    // The event names the caller, although it has deleted its own key.
+    let found = events(&cluster, "DeleteKey").await?;
+    let [deletion] = &found[..] else { bail!("the deletion has the events {found:?}") };
+    ensure!(deletion["who"] == "user ann", "{deletion}");
     cluster.finish().await
 }
 
