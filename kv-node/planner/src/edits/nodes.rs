@@ -65,15 +65,7 @@ pub fn join(
         );
         return Err(refused(why));
     }
-    let came_by_it = |node: &&Node| !token_number.is_empty() && node.token_number == *token_number;
-    if let Some(other) = records.nodes.values().find(came_by_it).filter(|node| node.instance_id != request.instance_id)
-    {
-        let why = format!(
-            "the join token was already used by node {}: create another with `kvctl node token`",
-            other.node_id
-        );
-        return Err(refused(why));
-    }
+    check_token_unused(records.nodes.values(), token_number, &request.instance_id)?;
     let mut change = Change::default();
     let known = records.nodes.values().find(|node| node.instance_id == request.instance_id);
     let node = match known {
@@ -130,6 +122,20 @@ pub fn join(
         change.put(Record::Node(other));
     }
     Ok((change, node))
+}
+
+/// Fails if another instance has joined with the token of this number, which is empty without a token.
+pub fn check_token_unused<'n>(
+    mut nodes: impl Iterator<Item = &'n Node>,
+    token_number: &[u8],
+    instance_id: &[u8],
+) -> Result<(), ServiceError> {
+    let user = nodes.find(|node| !token_number.is_empty() && *node.token_number == *token_number);
+    let Some(other) = user.filter(|node| *node.instance_id != *instance_id) else { return Ok(()) };
+    Err(refused(format!(
+        "the join token was already used by node {}: create another with `kvctl node token`",
+        other.node_id
+    )))
 }
 
 /// Returns the node marked lost, unless a shard needs it: that shard can recover as long as the node can return.

@@ -100,11 +100,14 @@ impl PeerApi {
         }
         let join_token = JoinToken::open(&self.shared.keyring.secrets(), self.shared.cluster_id(), text);
         let join_token = join_token.ok_or_else(|| unknown("the join token was not issued by this cluster"))?;
-        let is_member = view.members().any(|node| node.instance_id == request.get_ref().instance_id);
+        let instance_id = &request.get_ref().instance_id;
+        let is_member = view.members().any(|node| node.instance_id == *instance_id);
         let is_valid = join_token.expires_ms > now_ms();
         if !is_valid && !is_member {
             return Err(unknown("the join token has expired: create another with `kvctl node token`"));
         }
+        // The catalog's leader would refuse too, but only after two lines in the trail of administrative changes.
+        nodes::check_token_unused(view.catalog().nodes.iter(), &join_token.number, instance_id)?;
         let is_secured = request.extensions().get::<Peer>().is_some_and(|peer| peer.is_secured);
         Ok((join_token.number.into(), is_valid && is_secured))
     }
@@ -180,7 +183,8 @@ impl PeerApi {
         let request = asked.get_ref();
         let caller: &Caller = asked.extensions().get().unwrap_or(&Caller::Anonymous);
         let is_member = self.shared.view.load().members().any(|node| node.instance_id == request.instance_id);
-        if (request.hops > 0 && *caller == Caller::Node) || (is_member && !sends_secret) {
+        let is_own_rejoin = is_member && !sends_secret && (*caller == Caller::Node || request.token.is_empty());
+        if (request.hops > 0 && *caller == Caller::Node) || is_own_rejoin {
             return Ok(AuditedChange::default());
         }
         let on = format!("address={:?} join_token={}", request.address, !request.token.is_empty());
