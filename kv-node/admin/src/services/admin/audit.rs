@@ -133,11 +133,11 @@ impl AdminApi {
         read(move || {
             let secrets = secrets.iter().map(Some).chain([None]);
             let keys: Vec<String> = secrets.map(|secret| keyed(secret, &request.key)).collect();
-            let is_too_late = |event: &Event| request.until_ms != 0 && event.time_ms >= request.until_ms;
             let is_asked = |event: &Event| {
                 let texts = [&event.who, &event.does, &event.on, &event.from, &event.outcome, &event.keyspace];
                 event.mark().is_none()
                     && event.time_ms >= request.since_ms
+                    && (request.until_ms == 0 || event.time_ms < request.until_ms)
                     && (request.keyspace.is_empty()
                         || event.keyspace == request.keyspace
                         || changes_keyspace(event, &request.keyspace))
@@ -152,8 +152,6 @@ impl AdminApi {
                 let mut intents = OpenIntents::default();
                 for text in trails.flat_map(|trail| listing.lines(trail)) {
                     let settled = match Line::read(&text) {
-                        // A later result must not hide an intent of the queried period.
-                        Some((line, _)) if is_too_late(&line.event) => None,
                         Some((line, _)) => {
                             intents.next_line(&line.event, is_asked(&line.event).then(|| (LineOrder::of(&line), text)))
                         }
