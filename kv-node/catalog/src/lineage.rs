@@ -16,6 +16,9 @@ use kv_proto::pb::admin::v1::{Keyspace, KeyspaceLineage, KeyspaceLink, LinkRole}
 
 use super::records::Records;
 
+/// The id of every keyspace named `default`, even if another keyspace is created first. No other id is used twice.
+pub const DEFAULT_KEYSPACE_ID: u32 = 2;
+
 /// Whether the cluster's feature level permits lineages.
 #[must_use]
 pub fn is_enabled(records: &Records) -> bool {

@@ -103,8 +103,10 @@ pub(crate) struct State {
     pub(crate) subscription_bytes: usize,
     /// Set while the client is blocked. Unblocks it with an error, or with `None` as if it had timed out.
     pub(crate) unblock: Option<oneshot::Sender<Option<Failure>>>,
-    /// The keyspace of the job that was admitted last.
-    pub(crate) admitted_keyspace: Option<KeyspaceIdentity>,
+    /// The database and the keyspace of the job that was admitted last.
+    pub(crate) admitted_keyspace: Option<(u32, Option<KeyspaceIdentity>)>,
+    /// When two consecutive jobs of one database were last admitted for different keyspaces.
+    pub(crate) keyspace_changed: Option<Instant>,
     /// The end of the current burst's waits for rate limits. Outdated while `Client::is_new_burst` is set.
     pub(crate) limit_deadline: Option<tokio::time::Instant>,
     /// The blocked client is announcing its keys to the other nodes. INFO counts it only once their commands wait for it.
@@ -223,6 +225,7 @@ impl Client {
             subscription_bytes: 0,
             unblock: None,
             admitted_keyspace: None,
+            keyspace_changed: None,
             limit_deadline: None,
             is_announcing: false,
             is_caching_set: false,

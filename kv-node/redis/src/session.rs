@@ -265,7 +265,10 @@ impl Session {
     pub(crate) fn try_admit(&self, database: u32, job: &mut Job) -> Admission {
         let mut state = self.client.state.lock();
         self.authorize(&*state.caller, database, job)?;
-        state.admitted_keyspace = job.keyspace;
+        let last = state.admitted_keyspace.replace((database, job.keyspace));
+        if last.is_some_and(|last| last.0 == database && last.1 != job.keyspace) {
+            state.keyspace_changed = Some(Instant::now());
+        }
         state.caller.admit(database, job)
     }
 
@@ -347,12 +350,15 @@ impl Session {
     }
 
     /// Evaluates a command that was admitted before. Its permissions are checked again, but it is not charged or audited
-    /// again, unless the database has become another keyspace.
-    pub(crate) async fn repeat(&self, database: u32, words: Vec<Bytes>) -> Result<JobResponse> {
+    /// again, unless the database has become another keyspace since the command `began`.
+    pub(crate) async fn repeat(&self, database: u32, words: Vec<Bytes>, began: Instant) -> Result<JobResponse> {
         let mut job = job(words);
         self.authorize(&*self.client.caller(), database, &mut job).map_err(|failed| refusal(&failed))?;
-        let admitted_keyspace = self.client.state.lock().admitted_keyspace;
-        if job.keyspace != admitted_keyspace {
+        let is_admitted = {
+            let state = self.client.state.lock();
+            state.admitted_keyspace == Some((database, job.keyspace)) && state.keyspace_changed < Some(began)
+        };
+        if !is_admitted {
             job = self.admit(database, job).await?;
         }
         self.evaluate_and_publish(database, job).await

@@ -1,6 +1,7 @@
 //! The initial catalog records of a new cluster.
 
 use kv_node_catalog::change::Change;
+use kv_node_catalog::lineage::DEFAULT_KEYSPACE_ID;
 use kv_node_catalog::records::{FORMAT, Record};
 use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::keys;
@@ -15,9 +16,6 @@ pub const SYSTEM_NAME: &str = "system";
 
 /// Name of the keyspace that every cluster has.
 pub const DEFAULT_NAME: &str = "default";
-
-/// Id reserved for [`DEFAULT_NAME`], even if another keyspace is created first.
-pub const DEFAULT_KEYSPACE_ID: u32 = 2;
 
 /// Replication factor of the catalog.
 pub const SYSTEM_REPLICAS: u32 = 3;

@@ -54,7 +54,8 @@ impl Connection {
         for request in self.in_flight.iter_mut().filter(|request| request.is_plain_read()) {
             let session = self.session.clone();
             let words = words_of(&request.frame);
-            let read = async move { session.repeat(database, words).await };
+            let began = request.began;
+            let read = async move { session.repeat(database, words, began).await };
             request.work = RequestState::Repeat(Box::pin(read));
         }
         self.is_repeating = true;

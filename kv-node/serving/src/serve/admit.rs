@@ -44,7 +44,7 @@ impl Server {
         let (permissions, lease_check) = self.permit(caller, &view, space.as_ref(), request)?;
         let space = space?;
         if let Some(cursor) = cursor_origin::of_request(request) {
-            cursor_origin::remove(cursor, self.shared.cluster_id(), space.generation)?;
+            cursor_origin::remove(cursor, self.shared.cluster_id(), cursor_origin::generation(&space))?;
         }
         if let CallerPermissions::Bound(principal) = &permissions {
             requests::mix_session(request, &principal.mask);
@@ -96,17 +96,20 @@ impl Server {
         let header = requests::header(&request);
         // Admission fails with this error before it changes the request's session or values.
         let lags = matches!(error, AccessError::Other(ServiceError::ShardNotFound { .. }))
-            && knows_more(header, &view)
+            && (knows_more(header, &view) || view.shard(ShardId(header.shard_id)).is_some())
             && !view.is_gone(ShardId(header.shard_id));
         let charge = || self.charge_request(&request, 0, requests::cost(&request) as usize, || false).ok();
         let Some(permit) = lags.then(charge).flatten() else {
             return ControlFlow::Break(self.not_admitted(&request, arrived, error));
         };
-        let known = view.version();
+        // The catalog may have arrived since the refusal.
+        let known = knows_more(header, &view).then(|| view.version());
         let deadline = arrived + self.validate(&request, grpc).unwrap_or_default();
         let caller = caller.clone();
         ControlFlow::Continue(Box::pin(async move {
-            self.catch_up(known, deadline).await;
+            if let Some(known) = known {
+                self.catch_up(known, deadline).await;
+            }
             drop(permit);
             let admission = match self.admit(&caller, &mut request, grpc, arrived) {
                 Ok(admission) => admission,

@@ -109,9 +109,11 @@ fn moved(error: &ServiceError) -> bool {
 /// Updates a request's header for the next hop within `cluster`.
 #[must_use]
 fn onward(mut request: Request, cluster: String, keyspace: KeyspaceIdentity, deadline: Instant) -> Request {
+    // A step names its shard, and must also end its transaction at a node that knows another generation.
+    let is_step = matches!(request, Request::Participate(_));
     let header = requests::header_mut(&mut request);
     header.cluster_id = cluster;
-    header.keyspace_identity = Some(keyspace);
+    header.keyspace_identity = (!is_step).then_some(keyspace);
     header.hops += 1;
     let left = deadline.saturating_duration_since(Instant::now()).as_millis();
     header.timeout_ms = u32::try_from(left).unwrap_or(u32::MAX).max(1);

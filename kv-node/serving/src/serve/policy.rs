@@ -291,9 +291,8 @@ fn policy_to_apply<'v>(
     if header.hops == 0 {
         return Ok(view.policies().of(space.id.0));
     }
-    // Prepared transactions must still be resolved, and older nodes, which send no identity, still check their leases.
+    // The steps of transactions have no identity, and must still be resolved. Older nodes send none, and still check leases.
     if header.keyspace_identity.is_some()
-        && !matches!(request, Request::Participate(_))
         && let Some(tenant) = view.policies().tenant(space.tenant_id)
     {
         check_not_erased(tenant)?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use kv_node_catalog::store::{self, StoreError};
-use kv_node_catalog::{CatalogView, Change, Records};
+use kv_node_catalog::{CatalogView, Change, Records, references};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::limits::HOPS_MAX;
@@ -198,6 +198,7 @@ impl Editor {
             };
             let (change, answer) = decide(&records).map_err(EditError::Service)?;
             if is_dry {
+                references::enforce(&records, &change).map_err(|error| service(error.into()))?;
                 return Ok((answer, 0));
             }
             match store::apply(&replica, &records, &change).await {
