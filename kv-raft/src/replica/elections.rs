@@ -149,6 +149,11 @@ impl Replica {
         Duration::from_millis(self.context.now_ms().saturating_sub(self.candidacy.heard.load(Ordering::Relaxed)))
     }
 
+    /// Returns whether any leader was heard since the process started.
+    pub(super) fn has_heard_leader(&self) -> bool {
+        self.candidacy.heard.load(Ordering::Relaxed) != 0
+    }
+
     /// Returns whether this replica leads or has recently heard from a leader. A live node or a stored vote is not
     /// enough, because the leader may have restarted as a follower.
     fn is_led(&self) -> bool {

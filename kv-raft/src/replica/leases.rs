@@ -69,7 +69,7 @@ pub(super) struct EtcdState {
 /// What a replica has observed of its shard's ability to serve renewals.
 #[derive(Debug)]
 pub(super) struct Availability {
-    /// The last check at which the shard was available, under any leader. None after a restart.
+    /// The last check at which this replica led and the shard was available, or its creation. None after a restart.
     last_available: Option<Instant>,
     /// The Raft term at the last check. A replica can lose and regain its leadership between two checks.
     term: u64,
@@ -82,9 +82,11 @@ impl Availability {
         Self { last_available: is_new_replica.then(Instant::now), term: 0, probing_since: None }
     }
 
-    /// Returns how much of the session clock's time the latest outage may have consumed.
-    fn outage_ms(&self) -> u64 {
-        let outage = self.last_available.map_or(Duration::MAX, |available| available.elapsed());
+    /// Returns how much of the session clock's time the latest outage may have consumed, given the time since another
+    /// leader was last heard.
+    fn outage_ms(&self, leader_silence: Option<Duration>) -> u64 {
+        let own = self.last_available.map(|available| available.elapsed());
+        let outage = own.into_iter().chain(leader_silence).min().unwrap_or(Duration::MAX);
         u64::try_from(outage.as_millis()).unwrap_or(u64::MAX).min(STEP_MAX_MS)
     }
 }
@@ -130,9 +132,6 @@ impl Replica {
     pub(super) fn consider_leases(&self, now: Timestamp) {
         if !self.is_leader() || self.context.data.level() < LEASES {
             self.leased.forget();
-            if self.leader_silence() < self.context.timing.election_max {
-                self.availability.lock().last_available = Some(Instant::now());
-            }
             return;
         }
         if self.leased.is_known() {
@@ -237,7 +236,7 @@ impl Replica {
             let mut availability = self.availability.lock();
             availability.term = self.leader().map_or(0, |leader| leader.term);
             availability.probing_since = None;
-            availability.outage_ms()
+            availability.outage_ms(self.has_heard_leader().then(|| self.leader_silence()))
         };
         self.leased.begin();
         let view = self.view().ok()?;
@@ -334,6 +333,13 @@ mod tests {
     use kv_proto::limits::KEY_BYTES_MAX;
 
     use super::*;
+
+    #[test]
+    fn a_restarted_replica_assumes_the_longest_outage_unless_it_has_heard_a_leader() {
+        let restarted = Availability::new(false);
+        assert_eq!(restarted.outage_ms(None), STEP_MAX_MS);
+        assert_eq!(restarted.outage_ms(Some(Duration::from_secs(2))), 2000);
+    }
 
     #[test]
     fn a_command_that_deletes_leased_keys_is_bounded_in_keys_and_bytes() {
