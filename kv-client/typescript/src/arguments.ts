@@ -18,6 +18,7 @@ export const LINEARIZABLE: pb.ReadOptions = {
     consistency: pb.Consistency.CONSISTENCY_LINEARIZABLE,
     maxStalenessMs: 0n,
     snapshotTimestamp: 0n,
+    tracksAbsence: false,
 };
 
 /** Never the value itself, which may be private. */
