@@ -89,7 +89,7 @@ mod tests {
 
     const DIRECTORY: &str = "archive/c/2";
 
-    /// A file of release 0.1.1 with the versions of a key, under a name that says after which moment it begins.
+    /// A file of release 0.1.1 with the versions of a key, whose name has the timestamp at which it begins.
     async fn archived(target: &Target, name: &str, versions: &[u64], reached: u64) {
         let mut writer = PartWriter::new();
         for version in versions {

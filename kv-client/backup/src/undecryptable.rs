@@ -15,7 +15,7 @@ use kv_client::{Keyspace, Result, ServiceError};
 use kv_proto::phrases::UNDECRYPTABLE;
 
 /// The timeout of a first attempt. The client repeats a read that cannot be decrypted until its timeout, because a key
-/// rotation can cause the same error for a moment.
+/// rotation can temporarily cause the same error.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The keys that are read together. If that fails, each is read alone, all at the same time.

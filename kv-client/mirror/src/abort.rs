@@ -36,7 +36,7 @@ impl FencedStandby {
         let keyspace = set_link(client, &known.name, link).await?;
         // A cluster of release 0.1.1 or earlier accepts the request even after a takeover, which changes the lineage.
         if keyspace.lineage != known.lineage {
-            let why = format!("keyspace {} took over for a moment, and is a standby again", known.name);
+            let why = format!("keyspace {} took over temporarily, and is a standby again", known.name);
             let advice =
                 "do not abort again: kvctl replicate promote --force on the standby keeps the writes that it took";
             return Err(MirrorError::refused(why, advice));

@@ -37,8 +37,8 @@ struct Generations {
 /// One replica's access to the table.
 #[derive(Default)]
 pub(crate) struct Absences {
-    /// A random number that tells this replica's versions from all others. `None` while it has none, so that only the
-    /// writes of a shard with watched keys look at the table.
+    /// A random number that distinguishes this replica's versions from all others. `None` while it has none, so that
+    /// only the writes of a shard with watched keys look at the table.
     epoch: Mutex<Option<u64>>,
 }
 

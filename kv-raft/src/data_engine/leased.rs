@@ -177,8 +177,8 @@ impl LeaseIndex {
         }
     }
 
-    /// Keeps a lease for as long as if the renewal succeeded at the last moment. If the renewal is applied, it replaces
-    /// that deadline.
+    /// Keeps a lease for as long as if the renewal succeeded at its deadline. If the renewal is applied, it replaces
+    /// this extension.
     pub(crate) fn hold(&self, renewal: PendingRenewal<'_>, now: Instant) {
         if let Some(LeaseMaps { clock, leases, .. }) = self.0.lock().as_mut()
             && let Some(lease) = leases.get_mut(renewal.key)

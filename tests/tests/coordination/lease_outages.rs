@@ -36,7 +36,7 @@ async fn outlast_grace_period(keyspace: &Keyspace) -> Result<()> {
     await_end(keyspace, keyspace.lease(Duration::from_secs(1)).grant().await?).await
 }
 
-/// Pauses these nodes for longer than the TTL. The owner is back a moment later than the nodes.
+/// Pauses these nodes for longer than the TTL. The owner renews one second after the nodes resume.
 async fn stall(nodes: usize, paused: impl Fn(usize, usize) -> bool) -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(nodes).shards(1)).await?;
     let keyspace = cluster.client().await?.keyspace("default");

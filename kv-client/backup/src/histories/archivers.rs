@@ -128,7 +128,7 @@ impl Watch<'_> {
         if let Some((common, own)) = self.barrier.filter(|_| self.is_closing) {
             let at = self.writer.close(common, own, &encode(self.places)).await.unwrap()?;
             let keyspace = world.keyspaces.get_mut(&id).unwrap();
-            // Such a segment cannot be told from one that has lost its predecessor, so it may count from its end only.
+            // Such a segment looks like one that has lost its predecessor, so it may count only from its end.
             if self.disturbances.is_some_and(|earlier| earlier < keyspace.disturbances) {
                 keyspace.complete_since = keyspace.complete_since.max(at);
             }

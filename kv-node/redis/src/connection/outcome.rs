@@ -1,4 +1,4 @@
-//! Turns the result of a request into its reply, and tells the connection's retry guard what was applied.
+//! Converts the result of a request into its reply, and records its outcome in the connection's retry guard.
 //!
 //! Not here: which errors libraries may retry (`retries`).
 

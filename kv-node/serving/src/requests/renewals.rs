@@ -1,4 +1,4 @@
-//! Tells a shard's leader of each renewal as it arrives, so that no lease ends because its renewal had to wait or failed.
+//! Registers each renewal at its shard's leader on arrival, so that no lease ends because its renewal waited or failed.
 //!
 //! Not here: the renewals' exemption from rate limits (`lease_use`); timing the leases (kv-raft, `replica::leases`).
 

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 /// How often a wait for an expiry reads the clock, which may have jumped.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Tells whether a signing key is still trusted. The key is a CA, a cluster secret or an identity provider's key.
+/// Records whether a signing key is still trusted. The key is a CA, a cluster secret or an identity provider's key.
 #[derive(Clone, Debug, Default)]
 pub struct Signer(Arc<Withdrawal>);
 

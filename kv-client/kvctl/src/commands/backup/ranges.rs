@@ -54,7 +54,7 @@ fn period_json(keyspace: &KeyspaceCoverage, period: &RestorablePeriod) -> Value 
 }
 
 /// Describes the last gap after an archived period, or after the last backup. Backups from before the archive began have
-/// no gaps between them. A running archiver takes a moment to reach a new backup.
+/// no gaps between them. A running archiver may not have reached a new backup yet.
 fn gap(keyspace: &KeyspaceCoverage) -> Option<String> {
     let name = values::show(keyspace.name.as_bytes());
     let last = keyspace.periods.last()?;
