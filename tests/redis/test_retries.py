@@ -11,6 +11,7 @@ import signal
 import ssl
 import tempfile
 import unittest
+from binascii import crc_hqx
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -26,6 +27,7 @@ from support.wire import Connection
 
 # Hash tags of the first and of the second of two shards.
 FIRST, SECOND = "{b}", "{a}"
+SLOTS = 16384
 
 
 @dataclass
@@ -153,7 +155,9 @@ class Pipelines(unittest.TestCase):
                 self.check(server, sender)
             for first, second, _ in results:
                 self.assertRegex(f"{first}, {second}", "^done, (NOTAPPLIED|UNKNOWN) ")
-            self.assertRegex(deleted.text.decode(), r"^PARTIAL at least \d+ keys were deleted")
+            # No part of the deletion spans both shards, because it would hold up the pushes to the first.
+            in_first_shard = sum(crc_hqx(key.encode(), 0) % SLOTS < SLOTS // 2 for key in keys)
+            self.assertRegex(deleted.text.decode(), f"^PARTIAL at least {in_first_shard} keys were deleted")
 
 
 class HeldCommands(unittest.TestCase):

@@ -33,11 +33,8 @@ pub(super) async fn delete(session: &Session, args: Args<'_>) -> Result<Reply> {
     {
         return Err(format!("NOPERM this user has no permissions to access the '{}' key", quoted(key)).into());
     }
-    // Sort by slot, so that each chunk touches few shards.
-    let mut keys = args.rest().to_vec();
-    keys.sort_by_cached_key(|key| Slot::of(key).get());
-    let mut deleted = 0;
-    in_parts(session, database, &keys, &mut deleted).await.map_err(|failure| after_deleting(deleted, failure))?;
+    let (keys, mut deleted) = (args.rest().to_vec(), 0);
+    in_parts(session, database, keys, &mut deleted).await.map_err(|failure| after_deleting(deleted, failure))?;
     Ok(deleted.into())
 }
 
@@ -67,7 +64,7 @@ async fn all_keys(session: &Session, database: u32, deleted: &mut u64) -> Result
         // The keys are not returned to the client, so no read permission is needed.
         scan.rights = None;
         let (next, keys) = page(succeeded(session.evaluate(database, scan).await?.reply)?).ok_or(UNANSWERED)?;
-        in_parts(session, database, &keys, deleted).await?;
+        in_parts(session, database, keys, deleted).await?;
         cursor = next;
         if cursor == "0" {
             return Ok(());
@@ -75,8 +72,13 @@ async fn all_keys(session: &Session, database: u32, deleted: &mut u64) -> Result
     }
 }
 
-async fn in_parts(session: &Session, database: u32, keys: &[Bytes], deleted: &mut u64) -> Result<()> {
-    for part in keys.chunks(PART_KEYS) {
+/// Deletes keys shard by shard. A chunk that spanned two shards would hold up all writes to the first while the second has
+/// no leader.
+async fn in_parts(session: &Session, database: u32, mut keys: Vec<Bytes>, deleted: &mut u64) -> Result<()> {
+    keys.sort_by_cached_key(|key| Slot::of(key).get());
+    let queue_id = |key: &Bytes| session.shared.queue_id(database, Some(key));
+    let shards = keys.chunk_by(|left, right| queue_id(left) == queue_id(right));
+    for part in shards.flat_map(|shard| shard.chunks(PART_KEYS)).collect::<Vec<_>>() {
         begin_part(session)?;
         let words = std::iter::once("DEL".into()).chain(part.iter().cloned()).collect();
         *deleted += number(Some(succeeded(session.ask(database, words).await?.reply)?)).unwrap_or(0);
