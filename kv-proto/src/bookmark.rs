@@ -4,7 +4,10 @@
 //! Invariants: the bookmark is neither restored nor exported, since it is valid only in the keyspace where it was
 //! written.
 //!
-//! Not here: its content (kv-mirror, `state`).
+//! Not here: how replication changes its content (kv-mirror, `state`).
+
+use bytes::Bytes;
+use prost::Message;
 
 /// The bookmark's key, which is reserved while the keyspace is a standby.
 pub const KEY: &[u8] = b"replicate:state";
@@ -24,6 +27,60 @@ pub const MAGIC: &[u8] = b"\xffkvstate1";
 /// Ends the bookmark's value in the batches of a rollback, which nodes accept although a quota or disk is full. It is a
 /// Protobuf field that readers of the bookmark skip.
 pub const ROLLBACK_SUFFIX: &[u8] = b"\x7a\x08rollback";
+
+/// The bookmark's value, after [`MAGIC`].
+#[doc(hidden)] // Public for kv-backup and kv-mirror.
+#[derive(Clone, PartialEq, Message)]
+pub struct StoredState {
+    /// The keyspace's ID in the primary cluster.
+    #[prost(uint32, tag = "1")]
+    pub source: u32,
+    /// The random ID of the replicating process.
+    #[prost(fixed64, tag = "2")]
+    pub owner: u64,
+    /// The encoded checkpoint from which replication resumes.
+    #[prost(bytes = "vec", tag = "3")]
+    pub place: Vec<u8>,
+    /// Set during a full comparison: the last compared key, or empty at the start.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub compared: Option<Bytes>,
+    /// Whether some changes from after the checkpoint's timestamp have been applied.
+    #[prost(bool, tag = "5")]
+    pub is_torn: bool,
+    /// The last timestamp at which the whole keyspace was consistent; 0 if it never was.
+    #[prost(uint64, tag = "6")]
+    pub whole: u64,
+    /// The number of the link under which the state was written.
+    #[prost(uint64, tag = "7")]
+    pub link: u64,
+    /// An older build drops this field with its first write, so it cannot leave an outdated log valid.
+    #[prost(message, optional, tag = "8")]
+    pub undo: Option<UndoLog>,
+    /// Whether the compared keys of an etcd keyspace have their leases and versions. An older build drops this too.
+    #[prost(bool, tag = "9")]
+    pub copies_leases: bool,
+    // Tag 15 is taken by `ROLLBACK_SUFFIX`.
+}
+
+/// The length and validity of a standby's undo log, which leads back to [`StoredState::whole`].
+#[doc(hidden)] // Public for kv-mirror.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct UndoLog {
+    /// The number of stored segments.
+    #[prost(uint32, tag = "1")]
+    pub segments: u32,
+    /// The size of all segments that were added.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// Whether the log covers every write since the keyspace was last consistent. If not, it awaits deletion.
+    #[prost(bool, tag = "3")]
+    pub is_complete: bool,
+}
+
+impl UndoLog {
+    /// The value with the longest encoding.
+    pub const LARGEST: Self = Self { segments: u32::MAX, bytes: u64::MAX, is_complete: true };
+}
 
 /// Whether a standby reserves this key for its bookmark or undo log.
 #[must_use]

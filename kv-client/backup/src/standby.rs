@@ -5,11 +5,10 @@
 //!
 //! Not here: writing the state (kv-mirror).
 
-use bytes::Bytes;
 use kv_client::latest::admin::{KeyspaceLink, LinkRole};
 use kv_client::{Consistency, Keyspace};
-use kv_proto::bookmark::{KEY, MAGIC};
-use prost::Message;
+use kv_proto::bookmark::{KEY, MAGIC, StoredState};
+use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
 /// The state of a standby keyspace, as `kvctl replicate status` names it.
@@ -32,17 +31,6 @@ pub enum StandbyState {
     Unknown,
 }
 
-/// The fields of the replication bookmark that determine the state.
-#[derive(Clone, PartialEq, Message)]
-struct Bookmark {
-    #[prost(bytes = "bytes", optional, tag = "4")]
-    compared: Option<Bytes>,
-    #[prost(bool, tag = "5")]
-    is_torn: bool,
-    #[prost(uint64, tag = "6")]
-    whole: u64,
-}
-
 /// Returns whether a keyspace with this link is a standby.
 #[must_use]
 pub fn is_standby(link: &KeyspaceLink) -> bool {
@@ -61,10 +49,10 @@ impl StandbyState {
     /// Decodes the value of the bookmark. Returns `None` for a user's value.
     #[must_use]
     pub fn from_bookmark(value: &[u8]) -> Option<Self> {
-        Some(match Bookmark::decode(value.strip_prefix(MAGIC)?) {
-            Ok(Bookmark { compared: Some(_), whole: 0, .. }) => Self::Copying,
-            Ok(Bookmark { compared: Some(_), .. }) => Self::Comparing,
-            Ok(Bookmark { is_torn: true, .. }) => Self::CatchingUp,
+        Some(match StoredState::decode(value.strip_prefix(MAGIC)?) {
+            Ok(StoredState { compared: Some(_), whole: 0, .. }) => Self::Copying,
+            Ok(StoredState { compared: Some(_), .. }) => Self::Comparing,
+            Ok(StoredState { is_torn: true, .. }) => Self::CatchingUp,
             Ok(_) => Self::Following,
             Err(_) => Self::Unknown,
         })

@@ -9,6 +9,8 @@ use bytes::Bytes;
 use kv_backup::bookmark::MAGIC;
 pub(crate) use kv_backup::bookmark::{KEY, is_reserved};
 use kv_client::Timestamp;
+use kv_proto::bookmark::StoredState;
+pub(crate) use kv_proto::bookmark::UndoLog;
 use kv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX};
 use prost::Message;
 
@@ -38,25 +40,6 @@ pub struct State {
     pub whole: Timestamp,
 }
 
-/// The length and validity of a standby's undo log, which leads back to [`State::whole`].
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(crate) struct UndoLog {
-    /// The number of stored segments.
-    #[prost(uint32, tag = "1")]
-    pub(crate) segments: u32,
-    /// The size of all segments that were added.
-    #[prost(uint64, tag = "2")]
-    pub(crate) bytes: u64,
-    /// Whether the log covers every write since the keyspace was last consistent. If not, it awaits deletion.
-    #[prost(bool, tag = "3")]
-    pub(crate) is_complete: bool,
-}
-
-impl UndoLog {
-    /// The value with the longest encoding.
-    const LARGEST: Self = Self { segments: u32::MAX, bytes: u64::MAX, is_complete: true };
-}
-
 /// The content of the state's key.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct DecodedState {
@@ -76,32 +59,6 @@ pub enum Phase {
     CatchingUp,
     /// The standby is a consistent snapshot of the primary.
     Following,
-}
-
-/// [`kv_backup::standby`] also reads the fields that determine the phase.
-#[derive(Clone, PartialEq, Message)]
-struct StoredState {
-    #[prost(uint32, tag = "1")]
-    source: u32,
-    #[prost(fixed64, tag = "2")]
-    owner: u64,
-    #[prost(bytes = "vec", tag = "3")]
-    place: Vec<u8>,
-    #[prost(bytes = "bytes", optional, tag = "4")]
-    compared: Option<Bytes>,
-    #[prost(bool, tag = "5")]
-    is_torn: bool,
-    #[prost(uint64, tag = "6")]
-    whole: u64,
-    #[prost(uint64, tag = "7")]
-    link: u64,
-    /// An older build drops this field with its first write, so it cannot leave an outdated log valid.
-    #[prost(message, optional, tag = "8")]
-    undo: Option<UndoLog>,
-    /// Whether the compared keys of an etcd keyspace have their leases and versions. An older build drops this too.
-    #[prost(bool, tag = "9")]
-    copies_leases: bool,
-    // Tag 15 is taken by `kv_proto::bookmark::ROLLBACK_SUFFIX`.
 }
 
 impl State {
