@@ -47,6 +47,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         version: version::current().to_owned(),
         uptime_seconds: shared.started.elapsed().as_secs(),
         unclean_restarts_ms: shared.unclean_restarts_ms.clone(),
+        is_restored: None,
         container: shared.config.container.clone(),
         resident_bytes: process.resident_bytes,
         processor_seconds: process.cpu_seconds(),
