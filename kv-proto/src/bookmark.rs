@@ -20,6 +20,9 @@ pub const UNDO_PREFIX: &[u8] = b"\xffu{replicate:state}";
 /// scans and watches. It has the form of an undo row, so that earlier releases neither export nor replicate it.
 pub const RESTORE_MARKER_KEY: &[u8] = b"\xffu{replicate:state}restore";
 
+/// Ends [`RESTORE_MARKER_KEY`] and every [`recovery_marker_key`].
+pub const MARKER_SUFFIX: &[u8] = b"restore";
+
 /// The prefix of the bookmark's value. It is not valid UTF-8, which distinguishes it from a user's text under the same
 /// key in an ordinary keyspace.
 pub const MAGIC: &[u8] = b"\xffkvstate1";
@@ -86,6 +89,18 @@ impl UndoLog {
 #[must_use]
 pub fn is_reserved(key: &[u8]) -> bool {
     key == KEY || key.starts_with(UNDO_PREFIX)
+}
+
+/// The key that marks a keyspace while its recovery from a mirror's table is unfinished (kv-mirror, `recovery`).
+#[must_use]
+pub fn recovery_marker_key(database: &str, table_oid: u32) -> Vec<u8> {
+    [UNDO_PREFIX, format!("{database}.{table_oid}.").as_bytes(), MARKER_SUFFIX].concat()
+}
+
+/// Whether a key marks an unfinished restore or recovery. Nodes leave such keys out of scans and watches.
+#[must_use]
+pub fn is_marker(key: &[u8]) -> bool {
+    key.starts_with(UNDO_PREFIX) && key.ends_with(MARKER_SUFFIX)
 }
 
 /// Whether an entry is the bookmark or a row of its undo log.

@@ -11,7 +11,7 @@ use futures::TryStreamExt as _;
 use kv_client::latest::admin::{Keyspace, KeyspaceState, ListKeyspacesRequest};
 use kv_client::latest::changefeed::barrier_timestamp;
 use kv_client::{Client, Timestamp};
-use kv_proto::bookmark::RESTORE_MARKER_KEY;
+use kv_proto::bookmark::is_marker;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::redis_rows::BlockingSetting;
 use kv_proto::schedules::ARCHIVE_RETENTION_SECONDS;
@@ -87,7 +87,7 @@ impl Destinations {
             let found = Existing {
                 keyspace_id: keyspace.keyspace_id,
                 settings: Settings::of(keyspace),
-                is_empty: first.iter().all(|entry| entry.key == RESTORE_MARKER_KEY),
+                is_empty: first.iter().all(|entry| is_marker(&entry.key)),
                 marker: markers.read(name).await?,
             };
             existing.insert(name.clone(), found);

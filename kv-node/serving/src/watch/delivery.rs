@@ -16,7 +16,7 @@ use kv_node_state::disk_reads::ReadPlan;
 use kv_node_state::errors::internal;
 use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_node_state::work::ReadKind;
-use kv_proto::bookmark::RESTORE_MARKER_KEY;
+use kv_proto::bookmark::is_marker;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys;
@@ -198,7 +198,7 @@ impl Watcher {
         before: Option<Versioned>,
         cipher: Option<&TenantCipher>,
     ) -> Result<Option<KeyChange>, ServiceError> {
-        let key = keys::decode(self.space.layout, &change.key).filter(|key| key != RESTORE_MARKER_KEY);
+        let key = keys::decode(self.space.layout, &change.key).filter(|key| !is_marker(key));
         let Some(key) = key else { return Ok(None) };
         let place = change.position.0;
         let previous = before.map(|before| self.entry(key.clone(), before, cipher)).transpose()?;

@@ -12,7 +12,7 @@
 //! Not here: reading the ranges (`page`).
 
 use bytes::{BufMut, Bytes, BytesMut};
-use kv_proto::bookmark::RESTORE_MARKER_KEY;
+use kv_proto::bookmark::{MARKER_SUFFIX, is_marker};
 use kv_proto::errors::ServiceError;
 use kv_proto::glob::Glob;
 use kv_proto::ids::KeyspaceId;
@@ -90,9 +90,7 @@ impl Bounds {
     /// Returns whether the scan lists an encoded key: it matches the pattern, if any, and is not a restore's marker.
     #[must_use]
     pub fn takes(&self, encoded: &Bytes) -> bool {
-        if encoded.ends_with(RESTORE_MARKER_KEY)
-            && keys::decode(self.layout, encoded).is_some_and(|key| key == RESTORE_MARKER_KEY)
-        {
+        if encoded.ends_with(MARKER_SUFFIX) && keys::decode(self.layout, encoded).is_some_and(|key| is_marker(&key)) {
             return false;
         }
         let Some(glob) = &self.glob else { return true };
