@@ -116,7 +116,8 @@ impl ServedKeyspace {
     pub(crate) fn has_local_voter(&self) -> bool {
         let Some(shard) = self.shard() else { return false };
         let own = self.server.shared().node().0;
-        let is_usable = self.server.shared().host.replica(shard.id()).is_some_and(|replica| !replica.is_quarantined());
+        let replica = self.server.shared().host.replica(shard.id());
+        let is_usable = replica.is_some_and(|replica| !replica.is_quarantined() && replica.has_data());
         is_usable
             && shard.descriptor.replicas.iter().any(|one| one.node_id == own && one.role() != ReplicaRole::Learner)
     }

@@ -133,7 +133,14 @@ impl ReadView {
         self.progress.applied
     }
 
-    /// Returns whether the replica has applied the membership that makes it a voter. Until then it may be empty.
+    /// Returns whether the applied membership names this replica, which then has every write from before it joined its
+    /// group. Otherwise the replica awaits a snapshot, replays the log from before that time, or has been removed.
+    #[must_use]
+    pub fn is_member(&self) -> bool {
+        self.progress.membership.membership().get_node(&self.replica_state.replica.0).is_some()
+    }
+
+    /// Returns whether the replica has applied the membership that makes it a voter. Until then it may lag far behind.
     #[must_use]
     pub fn is_voter(&self) -> bool {
         self.progress.membership.voter_ids().any(|voter| voter == self.replica_state.replica.0)

@@ -12,7 +12,8 @@
 //! request, so the response serves every read whose bound reaches back to it.
 //!
 //! Invariants: a linearizable read sees every write acknowledged before it began; a bounded-staleness read sees every
-//! write acknowledged at least the bound earlier, if this node's monotonic clock runs at nearly the true rate.
+//! write acknowledged at least the bound earlier, if this node's monotonic clock runs at nearly the true rate; no
+//! read sees a replica that is still being filled, whose missing keys would look deleted.
 //!
 //! Not here: reading keys (`data_engine`).
 
@@ -57,8 +58,8 @@ pub enum ReadMode {
     /// Linearizable if clocks run at nearly the same rate. Sends no messages while the leader lease is valid, unless
     /// the leader has waived it for fast failover.
     Lease,
-    /// Reads the local state of any replica. With a bound, it sees every write acknowledged at least that long ago, and
-    /// contacts the leader unless it did so within the bound.
+    /// Reads the local state of any replica that [has its data](Replica::has_data). With a bound, it sees every write
+    /// acknowledged at least that long ago, and contacts the leader unless it did so within the bound.
     Stale {
         /// The maximum age of the state. `None` accepts any age.
         max_staleness: Option<Duration>,
@@ -153,7 +154,10 @@ impl Replica {
                 let index = self.recent_index(bound, begun).await?;
                 self.recent_view(index).await
             }
-            ReadMode::Stale { max_staleness: None } => self.view(),
+            ReadMode::Stale { max_staleness: None } => match self.view()? {
+                view if view.is_member() => Ok(view),
+                _ => Box::pin(self.first_view()).await,
+            },
             ReadMode::Snapshot { at } if !self.is_leader() => Box::pin(self.snapshot_here(at)).await,
             ReadMode::Snapshot { at } => {
                 self.check_reads_here()?;
@@ -171,6 +175,20 @@ impl Replica {
         }
         self.context.metrics.observe(Stage::Read, begun);
         Ok(view)
+    }
+
+    /// Returns whether the replica has received its shard's data, and has not applied its own removal.
+    #[must_use]
+    pub fn has_data(&self) -> bool {
+        self.view().is_ok_and(|view| view.is_member())
+    }
+
+    /// Serves a stale read on a replica without its data. A follower redirects the read. A leader has all entries in its
+    /// log, and waits until it has applied them.
+    async fn first_view(&self) -> Result<ReadView, ReadError> {
+        self.check_reads_here()?;
+        let index = self.read_index().await?;
+        tokio::time::timeout(self.round_within(), self.view_at(index)).await.unwrap_or(Err(ReadError::NoQuorum))
     }
 
     fn check_reads_here(&self) -> Result<(), ReadError> {

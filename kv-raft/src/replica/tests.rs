@@ -7,6 +7,7 @@ mod interruptions;
 mod key_index;
 mod locks;
 mod orphan_logs;
+mod stale_reads;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -3,6 +3,8 @@
 //! A follower whose missing entries were purged from the log receives a snapshot, and is not ready until it has
 //! installed it. A node that lost its data directory rejoins with a new ID and replaces its old replicas.
 
+mod empty_replicas;
+
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};

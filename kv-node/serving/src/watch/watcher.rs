@@ -353,7 +353,7 @@ impl Watcher {
         let range = keys.intersection(&shard.range).ok_or_else(|| unavailable("its shards are changing"))?;
         let replica = shared.host.replica(shard.id()).filter(|replica| {
             let is_sound = !replica.is_quarantined() && !replica.is_frozen();
-            is_sound && replica.leader().is_some()
+            is_sound && replica.leader().is_some() && (replica.is_leader() || replica.has_data())
         });
         // A shard lists a lost node until its replica is replaced.
         let others = shard.nodes().filter(|node| *node != shared.node());
