@@ -30,6 +30,9 @@ const EXIT_CONFIG: u8 = 2;
 /// of 61, the entries of one commit group are spread over several messages and log syncs.
 const EVENT_INTERVAL: u32 = 1024;
 
+/// How long the exit waits for blocking threads. A hung disk or DNS lookup must not keep the process alive.
+const BLOCKED_THREADS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
+
 #[allow(dead_code, reason = "kv-node-failpoints includes this file, and has its own main")]
 fn main() -> ExitCode {
     run_program(|config| config)
@@ -137,9 +140,12 @@ fn keep_new_files_private() {
 /// Runs a command on the data directory of a stopped node.
 fn run_offline(config: &Config, command: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let Err(error) = runtime.map_err(anyhow::Error::from).and_then(|runtime| runtime.block_on(command)) else {
-        return ExitCode::SUCCESS;
-    };
+    let result = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
+        let result = runtime.block_on(command);
+        runtime.shutdown_timeout(BLOCKED_THREADS_TIMEOUT);
+        result
+    });
+    let Err(error) = result else { return ExitCode::SUCCESS };
     // Some errors include their causes already.
     let append = |line: String, cause: String| if line.contains(&cause) { line } else { format!("{line}: {cause}") };
     eprintln!("kv-node: {}", error.chain().map(ToString::to_string).reduce(append).unwrap_or_default());
@@ -213,7 +219,6 @@ fn on_runtime<T>(config: &Config, run: impl Future<Output = Result<T, RunError>>
         .build()
         .map_err(RunError::Runtime)?;
     let ended = runtime.block_on(run);
-    // A thread that is blocked on a hung disk must not keep the process alive.
-    runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+    runtime.shutdown_timeout(BLOCKED_THREADS_TIMEOUT);
     ended
 }

@@ -16,6 +16,7 @@
 pub mod all_shards;
 mod text;
 mod plan;
+mod probe;
 mod report;
 
 use std::collections::BTreeSet;

@@ -298,6 +298,7 @@ impl NodeProcess {
     pub async fn run(&self, arguments: &[&str]) -> Result<CommandOutput> {
         let mut command = Command::new(self.program("kv-node")?);
         without_settings(&mut command);
+        command.envs(self.preload.iter().map(|library| ("LD_PRELOAD", library)));
         command.args(arguments).arg("--config").arg(self.directory.join("node.toml"));
         CommandOutput::of(command.stdin(Stdio::null()).kill_on_drop(true)).await
     }

@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
+use kv_tests::clients::admin::Admin;
 use kv_tests::clients::kvctl::expect;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::named::NamedCluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::{gate, wait};
 use kv_tier::choose;
@@ -159,4 +161,47 @@ async fn two_encrypted_survivors_of_five_agree_on_the_newest_replica_of_each_sha
     gate::eventually("the removal of the lost nodes", || follow_advice(&left, &first)).await?;
     write(&cluster, "wide", "newer").await?;
     cluster.finish_storm().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_without_dns_finds_a_live_majority_and_names_the_nodes_that_it_cannot_check() -> Result<()> {
+    let mut cluster = NamedCluster::start(Settings::default().node_lines()).await?;
+    let mut lost = Vec::new();
+    for number in [1, 2] {
+        lost.push(Admin::to(&cluster.node(number).address()).await?.node_status().await?.node_id.to_string());
+    }
+    let lost_nodes = lost.join(",");
+    let dry_run = ["unsafe-recover", "--lost-nodes", &lost_nodes, "--dry-run"];
+    ensure!(cluster.node_mut(3).stop().await?.success());
+    for hangs in [false, true] {
+        if hangs { cluster.dns.hang() } else { cluster.dns.fail() }?;
+        // A busy node may miss the timeout of a probe.
+        gate::eventually("the refusal beside a live majority", || async {
+            let ran = cluster.node(3).run(&dry_run).await?;
+            ensure!(ran.code == Some(1) && ran.stderr.contains("responded just now"), "{ran:?}");
+            Ok(())
+        })
+        .await?;
+    }
+
+    for number in [1, 2] {
+        cluster.node_mut(number).kill().await?;
+    }
+    cluster.publish()?;
+    gate::eventually("a plan without warnings", || async {
+        let ran = cluster.node(3).run(&dry_run).await?;
+        ensure!(ran.code == Some(0) && !ran.stderr.contains("could not check"), "{ran:?}");
+        Ok(())
+    })
+    .await?;
+
+    // On Kubernetes, the names disappear with the pods.
+    cluster.dns.serve([])?;
+    let ran = cluster.node(3).run(&["unsafe-recover", "--lost-nodes", &lost_nodes, "--accept-data-loss"]).await?;
+    ensure!(ran.code == Some(0), "{ran:?}");
+    for (number, id) in (1..).zip(&lost) {
+        ensure!(ran.stderr.contains(&format!("could not check node {id} (kv{number}.test:")), "{ran:?}");
+    }
+    cluster.node_mut(3).start().await?;
+    wait::until("a write to the survivor", WAIT_TIMEOUT, || cluster.write(3)).await
 }

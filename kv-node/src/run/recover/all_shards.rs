@@ -6,37 +6,28 @@
 //! - the lost nodes are excluded before the first shard changes;
 //! - the same command finishes an interrupted run.
 //!
-//! Not here: the decisions (`plan`); recovering a single shard without a plan (`recover`).
+//! Not here: the decisions (`plan`); calling the other nodes (`probe`); recovering a single shard without a plan (`recover`).
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use futures::future::{LocalBoxFuture, join_all};
-use kv_net::dial::{Settings, dial};
+use futures::future::LocalBoxFuture;
 use kv_node_base::config::Config;
 use kv_node_base::identity::starts;
 use kv_node_catalog::{CatalogView, store};
-use kv_node_state::cluster::peers::timed;
-use kv_node_state::unary;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD, ShardId};
-use kv_proto::pb::raft::v1::IntroduceRequest;
 use kv_proto::words::nodes;
 use kv_raft::recovery::force_sole_voter;
 use kv_raft::recovery::survey::{SurveyedReplica, survey};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 use super::plan::Plan;
+use super::probe::{self, Findings};
 use super::report::Report;
 use super::{StoppedNode, text};
-
-/// How long another node gets to show that it runs.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How far the command goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,8 +82,12 @@ async fn run_on(node: &StoppedNode, arguments: &Arguments, mut reports: Vec<Repo
     }
     let own = take_own_report(&mut reports, current).map_err(refused)?;
     let plan = Plan::new(&own, &reports, &arguments.lost_nodes).map_err(refused)?;
-    ensure_stopped(node, &view, &plan).await.map_err(refused)?;
+    let warnings = ensure_stopped(node, &view, &plan).await.map_err(refused)?;
     writeln!(io::stdout(), "{}\n", text::plan(&plan))?;
+    // The warnings follow the plan, which may fill many screens.
+    for warning in warnings {
+        let _ = writeln!(io::stderr(), "warning: {warning}");
+    }
     if arguments.mode == Mode::DryRun {
         return Ok(writeln!(io::stdout(), "Dry run: no shard was changed.")?);
     }
@@ -136,33 +131,12 @@ fn take_own_report(reports: &mut Vec<Report>, current: Report) -> Result<Report>
     Ok(own)
 }
 
-/// Fails if a lost node or another survivor responds with its old data directory. A new node may have taken over its
-/// address.
-async fn ensure_stopped(own: &StoppedNode, view: &CatalogView, plan: &Plan<'_>) -> Result<()> {
-    own.keyring.follow_mode(view);
-    let probe = |id: u64| async move {
-        let node = view.node(NodeId(id))?;
-        let settings = Settings { tls: Some(own.keyring.connector()), ..Default::default() };
-        let identify = async {
-            let channel = dial(&node.address, settings).await.ok()?;
-            unary::call(channel, timed(IntroduceRequest::default(), PROBE_TIMEOUT)).await.ok()
-        };
-        let is_running =
-            timeout(PROBE_TIMEOUT, identify).await.ok().flatten().map(|found| found.instance_id == node.instance_id);
-        if is_running.is_none() && matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(&node.address)).await, Ok(Ok(_)))
-        {
-            let _ = writeln!(
-                io::stderr(),
-                "warning: {} accepts connections, but does not identify itself: make sure that node {id} is not running there",
-                node.address
-            );
-        }
-        is_running?.then_some(id)
-    };
+/// Fails if a lost node or another survivor responds with its old data directory. Returns a warning for each node that
+/// could not be checked.
+async fn ensure_stopped(own: &StoppedNode, view: &CatalogView, plan: &Plan<'_>) -> Result<Vec<String>> {
     let others = plan.lost_nodes.iter().chain(plan.survivors.keys()).filter(|id| **id != own.identity.node().0);
-    let running = join_all(others.map(|id| probe(*id))).await;
-    let (lost, survivors): (Vec<u64>, Vec<u64>) =
-        running.into_iter().flatten().partition(|id| plan.lost_nodes.contains(id));
+    let Findings { running, warnings } = probe::check(own, view, others.copied().collect()).await;
+    let (lost, survivors): (Vec<u64>, Vec<u64>) = running.into_iter().partition(|id| plan.lost_nodes.contains(id));
     ensure!(
         lost.is_empty(),
         "--lost-nodes names {}, which responded just now: start this node, and run `kvctl doctor`",
@@ -173,7 +147,7 @@ async fn ensure_stopped(own: &StoppedNode, view: &CatalogView, plan: &Plan<'_>) 
         "{} responded just now, so the reports may be stale: stop all survivors, and print their reports again",
         nodes(&survivors)
     );
-    Ok(())
+    Ok(warnings)
 }
 
 fn confirm() -> Result<()> {

@@ -58,6 +58,12 @@ pub struct SavedAddresses {
 }
 
 impl SavedAddresses {
+    /// Returns the last verified address of each advertised `NAME:PORT`.
+    #[must_use]
+    pub fn by_name(&self) -> &BTreeMap<String, SocketAddr> {
+        &self.addresses
+    }
+
     /// Replaces the file. Blocking.
     pub fn write(&self, file: &DataPath) -> Result<(), IdentityError> {
         write_atomically(file, &serde_json::to_vec_pretty(self).unwrap_or_default())
