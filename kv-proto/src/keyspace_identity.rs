@@ -1,6 +1,6 @@
 //! The identity of a keyspace, which a request carries once its name has been resolved (ADR 0121).
 
-use crate::pb::admin::v1::Keyspace;
+use crate::pb::admin::v1::{Keyspace, UpdateKeyspaceRequest};
 use crate::pb::v1::KeyspaceIdentity;
 
 impl Keyspace {
@@ -16,4 +16,14 @@ impl Keyspace {
 impl KeyspaceIdentity {
     /// Stands for a name that no keyspace had when it was resolved.
     pub const ABSENT: Self = Self { id: 0, generation: 0 };
+}
+
+impl UpdateKeyspaceRequest {
+    /// Restricts the update to the keyspace that its sender has seen, if any. A request that is delayed then cannot
+    /// reach a later keyspace of the same name.
+    #[must_use]
+    pub fn bound_to(self, seen: Option<KeyspaceIdentity>) -> Self {
+        let (keyspace_id, generation) = seen.map(|seen| (seen.id, seen.generation)).unzip();
+        Self { keyspace_id, generation, ..self }
+    }
 }

@@ -13,6 +13,7 @@ use kv_client::latest::changefeed::barrier_timestamp;
 use kv_client::{Client, Timestamp};
 use kv_proto::bookmark::is_marker;
 use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::pb::v1::KeyspaceIdentity;
 use kv_proto::redis_rows::BlockingSetting;
 use kv_proto::schedules::ARCHIVE_RETENTION_SECONDS;
 
@@ -70,6 +71,8 @@ pub(crate) struct Destinations {
     listed: Vec<Keyspace>,
     /// Those that the restore writes to, by name.
     existing: BTreeMap<String, Existing>,
+    /// Those that the restore has created since, by name.
+    created: BTreeMap<String, KeyspaceIdentity>,
 }
 
 impl Destinations {
@@ -92,7 +95,17 @@ impl Destinations {
             };
             existing.insert(name.clone(), found);
         }
-        Ok(Self { listed, existing })
+        Ok(Self { listed, existing, created: BTreeMap::new() })
+    }
+
+    pub(crate) fn note_created(&mut self, name: &str, identity: KeyspaceIdentity) {
+        self.created.insert(name.to_owned(), identity);
+    }
+
+    /// Returns the keyspace that the restore has inspected or created under a name. Its updates must reach no other.
+    pub(crate) fn identity(&self, name: &str) -> Option<KeyspaceIdentity> {
+        let listed = || self.listed.iter().find(|keyspace| keyspace.name == name).map(Keyspace::identity);
+        self.created.get(name).copied().or_else(listed)
     }
 
     /// Returns a ready keyspace, from which the cluster's time can be read. It prefers a destination, because the user
@@ -284,7 +297,8 @@ mod tests {
             ("later", keyspace(4, true, marker(BTreeMap::from([(2, state(7))])))),
             ("live", keyspace(5, false, None)),
         ];
-        Destinations { listed: Vec::new(), existing: existing.map(|(name, one)| (name.to_owned(), one)).into() }
+        let existing = existing.map(|(name, one)| (name.to_owned(), one)).into();
+        Destinations { listed: Vec::new(), existing, created: BTreeMap::new() }
     }
 
     #[test]

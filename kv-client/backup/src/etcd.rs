@@ -8,6 +8,7 @@
 use kv_client::Client;
 use kv_client::latest::admin::UpdateKeyspaceRequest;
 use kv_proto::levels::{ETCD, ETCD_COPIES};
+use kv_proto::pb::v1::KeyspaceIdentity;
 
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::keyspaces::catalog;
@@ -32,17 +33,22 @@ pub(crate) async fn require_level(client: &Client, required: u32, feature: &str)
 }
 
 /// Closes a keyspace to its etcd clients.
-pub(crate) async fn begin_restore(client: &Client, name: &str) -> Result<()> {
-    set_restoring(client, name, true).await.doing(|| format!("close keyspace {name} to etcd clients"))
+pub(crate) async fn begin_restore(client: &Client, name: &str, seen: Option<KeyspaceIdentity>) -> Result<()> {
+    set_restoring(client, name, seen, true).await.doing(|| format!("close keyspace {name} to etcd clients"))
 }
 
 /// Opens a restored keyspace to its etcd clients.
-pub(crate) async fn end_restore(client: &Client, name: &str) -> Result<()> {
-    set_restoring(client, name, false).await.doing(|| format!("open keyspace {name} to etcd clients"))
+pub(crate) async fn end_restore(client: &Client, name: &str, seen: Option<KeyspaceIdentity>) -> Result<()> {
+    set_restoring(client, name, seen, false).await.doing(|| format!("open keyspace {name} to etcd clients"))
 }
 
-async fn set_restoring(client: &Client, name: &str, is_restoring: bool) -> kv_client::Result<()> {
+async fn set_restoring(
+    client: &Client,
+    name: &str,
+    seen: Option<KeyspaceIdentity>,
+    is_restoring: bool,
+) -> kv_client::Result<()> {
     let request =
         UpdateKeyspaceRequest { name: name.to_owned(), is_restoring: Some(is_restoring), ..Default::default() };
-    client.admin().latest().update_keyspace(request).await.map(drop)
+    client.admin().latest().update_keyspace(request.bound_to(seen)).await.map(drop)
 }

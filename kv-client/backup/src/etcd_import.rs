@@ -18,6 +18,7 @@ use kv_client::latest::{EtcdRevisions, etcd_revisions};
 use kv_client::{Client, Keyspace};
 use kv_proto::etcd::{LEASE_SECONDS_MAX, RAISE_PER_MS, raised_revision};
 use kv_proto::ids::LeaseId;
+use kv_proto::pb::v1::KeyspaceIdentity;
 use tokio::time::{Instant, sleep};
 
 use crate::copy::stored_entry;
@@ -126,6 +127,7 @@ impl Found {
 pub struct Import<'a> {
     client: &'a Client,
     keyspace: Keyspace,
+    identity: KeyspaceIdentity,
     markers: Markers<'a>,
     marker: Marker,
     stage: Stage,
@@ -171,6 +173,7 @@ impl<'a> Import<'a> {
         Ok(Self {
             client,
             keyspace,
+            identity: listed.identity(),
             markers,
             marker,
             stage,
@@ -194,12 +197,12 @@ impl<'a> Import<'a> {
     pub async fn begin(&mut self) -> Result<()> {
         let name = self.keyspace.name();
         if !self.is_loaded() {
-            begin_restore(self.client, name).await?;
+            begin_restore(self.client, name, Some(self.identity)).await?;
             await_leader(&self.keyspace, false).await?;
             let found = Found::read(&self.keyspace, &mut self.markers).await?;
             if self.stage == Stage::Unused && !found.is_empty && found.marker.is_none() {
                 // A client wrote just before the keyspace closed, so the import is refused.
-                end_restore(self.client, name).await?;
+                end_restore(self.client, name, Some(self.identity)).await?;
             }
             self.stage = found.stage(name, &self.marker.state)?;
         }
@@ -229,7 +232,7 @@ impl<'a> Import<'a> {
     pub async fn finish(mut self) -> Result<i64> {
         if !self.is_loaded() {
             self.confirm().await?;
-            end_restore(self.client, self.keyspace.name()).await?;
+            end_restore(self.client, self.keyspace.name(), Some(self.identity)).await?;
         }
         let revision = await_leader(&self.keyspace, true).await?;
         self.markers.finish().await?;

@@ -25,7 +25,7 @@ pub async fn serving(client: &Client) -> Result<Vec<Keyspace>> {
 }
 
 /// Returns the ID of the keyspace that serves requests under a name, if the responding node knows one.
-pub(crate) async fn current_id(client: &Client, name: &str) -> Result<Option<u32>> {
+async fn current_id(client: &Client, name: &str) -> Result<Option<u32>> {
     // Routes cover only this keyspace, but their fetch is not retried. The list of all keyspaces is.
     if let Ok(routes) = client.keyspace(name).routes().await {
         return Ok(Some(routes.keyspace().0));

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest, UpdateKeyspaceRequest};
 use kv_client::{Client, Keyspace, Outcome, Routes, ServiceError, latest};
+use kv_proto::pb::v1::KeyspaceIdentity;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{BackupError, ErrorContext as _, Result};
@@ -42,25 +43,51 @@ pub async fn create_copy(
     original: &Routes,
     shards_max: usize,
 ) -> Result<()> {
-    let starts: Vec<_> = original.shards().iter().map(|shard| shard.range().start().clone()).collect();
-    create_and_wait(client, &with_shards_at(settings.create(name), &starts, shards_max)).await.map(drop)
+    create_standby(client, name, settings, Some(original), shards_max).await.map(drop)
+}
+
+/// Like [`create_copy`], for a keyspace of any kind: only a range keyspace has an `original`. Returns the identity to
+/// which the caller binds its updates.
+///
+/// # Errors
+/// If the cluster refuses the keyspace, or its shards are not ready in time.
+pub async fn create_standby(
+    client: &Client,
+    name: &str,
+    settings: &Settings,
+    original: Option<&Routes>,
+    shards_max: usize,
+) -> Result<KeyspaceIdentity> {
+    let mut request = settings.create(name);
+    if let Some(original) = original {
+        let starts: Vec<_> = original.shards().iter().map(|shard| shard.range().start().clone()).collect();
+        request = with_shards_at(request, &starts, shards_max);
+    }
+    create_and_wait(client, &request).await
 }
 
 /// Records whether an existing keyspace is filled with the rows of a Redis database.
-pub(crate) async fn mark_redis_copy(client: &Client, keyspace: &Keyspace, is_copy: bool) -> Result<()> {
+pub(crate) async fn mark_redis_copy(
+    client: &Client,
+    keyspace: &Keyspace,
+    seen: Option<KeyspaceIdentity>,
+    is_copy: bool,
+) -> Result<()> {
     let name = keyspace.name();
     let doing = || format!("record whether keyspace {name} holds Redis data");
     if keyspace.holds_redis_rows().await.doing(doing)? == is_copy {
         return Ok(());
     }
     let request = UpdateKeyspaceRequest { name: name.to_owned(), is_redis_copy: Some(is_copy), ..Default::default() };
-    update_if_permitted(client, request).await.doing(doing)
+    update_if_permitted(client, request.bound_to(seen)).await.doing(doing)
 }
 
 /// Turns fast failover off in an existing keyspace.
-pub(crate) async fn turn_off_fast_failover(client: &Client, name: &str) -> Result<()> {
+pub(crate) async fn turn_off_fast_failover(client: &Client, name: &str, seen: Option<KeyspaceIdentity>) -> Result<()> {
     let request = UpdateKeyspaceRequest { name: name.to_owned(), fast_failover: Some(false), ..Default::default() };
-    update_if_permitted(client, request).await.doing(|| format!("turn off fast failover in keyspace {name}"))
+    update_if_permitted(client, request.bound_to(seen))
+        .await
+        .doing(|| format!("turn off fast failover in keyspace {name}"))
 }
 
 async fn update_if_permitted(
@@ -76,8 +103,8 @@ async fn update_if_permitted(
     }
 }
 
-/// Returns the id of the new keyspace.
-pub(crate) async fn create_and_wait(client: &Client, request: &CreateKeyspaceRequest) -> Result<u32> {
+/// Returns the identity of the new keyspace.
+pub(crate) async fn create_and_wait(client: &Client, request: &CreateKeyspaceRequest) -> Result<KeyspaceIdentity> {
     let admin = client.admin().latest().copying();
     let name = request.name.as_str();
     if request.etcd {
@@ -86,16 +113,20 @@ pub(crate) async fn create_and_wait(client: &Client, request: &CreateKeyspaceReq
     let until = Instant::now() + CREATE_TIMEOUT;
     let mut may_exist = false;
     // If a node fails before it responds, the next attempt shows whether it created the keyspace.
-    while let Err(error) = admin.create_keyspace(request.clone()).await {
+    let created = loop {
+        let error = match admin.create_keyspace(request.clone()).await {
+            Ok(response) => break response.keyspace.map(|keyspace| keyspace.identity()),
+            Err(error) => error,
+        };
         if may_exist && matches!(error.service(), Some(ServiceError::AlreadyExists { .. })) {
-            break;
+            break None;
         }
         may_exist = error.outcome() == Outcome::Unknown;
         if !may_exist || Instant::now() > until {
             return Err(error).doing(|| format!("create keyspace {name}"));
         }
         sleep(Duration::from_millis(100)).await;
-    }
+    };
     let until = Instant::now() + READY_TIMEOUT;
     loop {
         let listed = admin.list_keyspaces(ListKeyspacesRequest {}).await.doing(|| "list keyspaces".to_owned())?;
@@ -103,7 +134,7 @@ pub(crate) async fn create_and_wait(client: &Client, request: &CreateKeyspaceReq
         if let Some(ready) =
             keyspaces.find(|keyspace| keyspace.name == name && keyspace.state() == KeyspaceState::Ready)
         {
-            return Ok(ready.keyspace_id);
+            return Ok(created.unwrap_or_else(|| ready.identity()));
         }
         if Instant::now() > until {
             let why = format!("the shards of keyspace {name} are not ready after {READY_TIMEOUT:?}");

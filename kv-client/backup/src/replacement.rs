@@ -16,6 +16,7 @@ use kv_proto::limits::NAME_BYTES_MAX;
 use kv_proto::staging::PAUSE_TIMEOUT_MS;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::destinations::Destinations;
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::etcd::require_level;
 use crate::keyspaces::{catalog, serves};
@@ -112,6 +113,7 @@ impl Replacements {
         &self,
         client: &'c Client,
         chosen: &BTreeMap<String, String>,
+        destinations: &mut Destinations,
     ) -> Result<Vec<Swap<'c>>> {
         let mut swaps = Vec::new();
         for name in chosen.values() {
@@ -126,11 +128,12 @@ impl Replacements {
                 audit: keyspace.audit,
                 ..CreateKeyspaceRequest::default()
             };
-            let staging_id = match staging {
-                Some(staging) => staging.keyspace_id,
+            let staging = match staging {
+                Some(staging) => staging.identity(),
                 None => create_and_wait(client, &request).await?,
             };
-            swaps.push(Swap { client, name: name.clone(), staging_id });
+            destinations.note_created(staging_name, staging);
+            swaps.push(Swap { client, name: name.clone(), staging_id: staging.id });
         }
         Ok(swaps)
     }

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_client::latest::admin::{CreateKeyspaceRequest, UpdateKeyspaceRequest};
 use kv_client::{Client, Timestamp};
+use kv_proto::pb::v1::KeyspaceIdentity;
 
 use crate::destinations::{Destination, Destinations, Work, check_clock};
 use crate::encryption::{Decryptor, KeyspaceFiles};
@@ -22,11 +23,11 @@ use crate::fill::may_ingest;
 use crate::former_tenants;
 use crate::forward::ArchivedChanges;
 use crate::inventory;
-use crate::keyspaces::{check_restored, current_id};
+use crate::keyspaces::check_restored;
 use crate::listing::{BackupSelector, baselines, chain, file, find};
 use crate::manifest::{KeyspaceBackup, Manifest};
 use crate::missing_keys::KeyCheck;
-pub use crate::new_keyspace::{create, create_copy};
+pub use crate::new_keyspace::{create, create_copy, create_standby};
 use crate::new_keyspace::{create_and_wait, mark_redis_copy, turn_off_fast_failover};
 use crate::omissions;
 use crate::progress::Progress;
@@ -258,7 +259,7 @@ pub async fn restore_keyspaces<'c>(
     let mut markers = Markers::new(client);
     let replacements = Replacements::read(client, options.replace).await?;
     let names = selected.keys().map(|from| replacements.written(options.destination(from))).collect();
-    let existing = Destinations::read(client, &names, &mut markers).await?;
+    let mut existing = Destinations::read(client, &names, &mut markers).await?;
     let all: Vec<String> = selected.keys().cloned().collect();
     if options.at == At::Latest && !options.overwrite && existing.repeated(command).is_some() {
         // The archive has grown since the interruption, so each keyspace returns to the timestamp that it had then.
@@ -322,18 +323,18 @@ pub async fn restore_keyspaces<'c>(
     let mut swaps = Vec::new();
     if !options.is_dry_run {
         tenants.recreate_deleted(client).await?;
-        create_missing(client, &jobs, options, &former).await?;
-        swaps = replacements.stage(client, &chosen).await?;
+        create_missing(client, &jobs, options, &former, &mut existing).await?;
+        swaps = replacements.stage(client, &chosen, &mut existing).await?;
         let timestamp = if let At::Timestamp(at) = options.at { Some(at.0) } else { None };
         let origin = Origin { command: command.to_owned(), backup_id: start.id.clone(), timestamp };
         mark(&mut markers, &jobs, &origin, &existing).await?;
         for job in jobs.iter().filter(|job| job.source.last.settings.is_etcd && job.work != Work::Skip) {
-            etcd::begin_restore(client, job.source.to).await?;
+            etcd::begin_restore(client, job.source.to, existing.identity(job.source.to)).await?;
         }
     }
     let archive = (options.at != At::Backup).then_some(&inventory);
     warnings.extend(omissions::warnings(target, &request, &selected, archive).await);
-    let restored = write_all(client, &jobs, options, &mut markers, progress).await?;
+    let restored = write_all(client, &jobs, &existing, options, &mut markers, progress).await?;
     warnings.extend(jobs.iter().filter_map(|job| mixture_warning(job, &existing)));
     for Job { source, work, .. } in &jobs {
         // A dry run has not marked the copies that it would fill.
@@ -381,6 +382,7 @@ async fn create_missing(
     jobs: &[Job<'_>],
     options: &Options,
     former_tenants: &BTreeMap<String, String>,
+    destinations: &mut Destinations,
 ) -> Result<()> {
     if let Some(users) = &options.users {
         users.restore_tenants(client, options.overwrite).await?;
@@ -395,7 +397,7 @@ async fn create_missing(
         } else if let Some((manifest, full)) = source.levels.first() {
             request = with_shards(request, full, |part| source.spans.get(&file(&manifest.id, &part.file)));
         }
-        create_and_wait(client, &request).await?;
+        destinations.note_created(source.to, create_and_wait(client, &request).await?);
     }
     Ok(())
 }
@@ -412,6 +414,7 @@ async fn mark(markers: &mut Markers<'_>, jobs: &[Job<'_>], origin: &Origin, exis
 async fn write_all(
     client: &Client,
     jobs: &[Job<'_>],
+    destinations: &Destinations,
     options: &Options,
     markers: &mut Markers<'_>,
     progress: &Progress,
@@ -427,13 +430,13 @@ async fn write_all(
         } else {
             progress.write();
             markers.enter(source.to).await?;
-            let keyspace_id = current_id(client, source.to).await?;
-            let written = write(client, job, progress).await?;
-            check_restored(client, source.to, keyspace_id).await?;
+            let seen = destinations.identity(source.to);
+            let written = write(client, job, seen, progress).await?;
+            check_restored(client, source.to, seen.map(|seen| seen.id)).await?;
             if source.last.settings.is_etcd && !job.is_staged {
                 // If another restore has taken the keyspace over, it must stay closed.
                 markers.enter(source.to).await?;
-                etcd::end_restore(client, source.to).await?;
+                etcd::end_restore(client, source.to, seen).await?;
             }
             markers.leave(source.to).await?;
             written
@@ -456,15 +459,15 @@ fn with_selected(start: &Manifest, selected: &BTreeMap<String, Selected<'_>>, op
     manifest
 }
 
-async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Written> {
+async fn write(client: &Client, job: &Job<'_>, seen: Option<KeyspaceIdentity>, progress: &Progress) -> Result<Written> {
     let Job { ref source, destination, work, .. } = *job;
     let keyspace = client.keyspace(source.to);
     if destination == Destination::Absent {
         check_clock(&keyspace, source.at).await?;
     }
-    note_origin(client, source).await;
+    note_origin(client, source, seen).await;
     if destination != Destination::Absent && work != Work::Overwrite {
-        mark_redis_copy(client, &keyspace, source.holds_redis_rows()).await?;
+        mark_redis_copy(client, &keyspace, seen, source.holds_redis_rows()).await?;
     }
     // Among existing keys, an old creation revision would put a lock's former holder ahead of its current one.
     let is_whole = source.last.settings.is_etcd && work != Work::Overwrite && etcd::accepts_copies(client).await?;
@@ -478,9 +481,9 @@ async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Wr
     let is_sorted = work != Work::Overwrite && may_ingest(client).await;
     let written = copy(source, &writer, is_sorted.then_some(&keyspace)).await?;
     if destination == Destination::OtherFailover && !job.is_staged {
-        turn_off_fast_failover(client, source.to).await?;
+        turn_off_fast_failover(client, source.to, seen).await?;
     } else if destination != Destination::Configured && !job.is_staged {
-        let mut request = source.last.settings.complete(source.to);
+        let mut request = source.last.settings.complete(source.to).bound_to(seen);
         // A backup without retention must not take the keyspace out of this cluster's archive.
         request.retention_seconds.take_if(|seconds| *seconds == 0);
         let settled = client.admin().latest().copying().update_keyspace(request).await;
@@ -490,7 +493,7 @@ async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Wr
 }
 
 /// Records which cluster the keyspace replaces, so that nodes end the watches of that cluster's clients.
-async fn note_origin(client: &Client, source: &Source<'_>) {
+async fn note_origin(client: &Client, source: &Source<'_>, seen: Option<KeyspaceIdentity>) {
     let origin = source.levels.last().map(|(manifest, _)| manifest.cluster_id.as_str());
     let Some(origin) = origin.filter(|origin| client.cluster_id() != Some(*origin)) else { return };
     let request = UpdateKeyspaceRequest {
@@ -500,7 +503,7 @@ async fn note_origin(client: &Client, source: &Source<'_>) {
     };
     // A failure is ignored: restoring into an existing keyspace needs no permission to manage it, and positions that
     // name their cluster are refused in any case.
-    let _ = client.admin().latest().update_keyspace(request).await;
+    let _ = client.admin().latest().update_keyspace(request.bound_to(seen)).await;
 }
 
 /// Returns the destination name of each keyspace to restore, by its name in the backup.

@@ -33,7 +33,7 @@ impl FencedStandby {
     pub(crate) async fn fence(client: &Client, known: &Keyspace) -> Result<Self> {
         let link = known.link.clone().unwrap_or_default();
         let replaced = link.number;
-        let keyspace = set_link(client, &known.name, link).await?;
+        let keyspace = set_link(client, known, link).await?;
         // A cluster of release 0.1.1 or earlier accepts the request even after a takeover, which changes the lineage.
         if keyspace.lineage != known.lineage {
             let why = format!("keyspace {} took over temporarily, and is a standby again", known.name);

@@ -14,10 +14,11 @@ use futures::TryStreamExt as _;
 use kv_backup::keyspaces::tenants_of;
 use kv_backup::manifest::Settings;
 use kv_backup::redis_values::user_keys;
-use kv_backup::restore::{create, create_copy};
+use kv_backup::restore::create_standby;
 use kv_client::latest::admin::{Keyspace, KeyspaceLink, KeyspaceState, LinkRole, UpdateKeyspaceRequest};
 use kv_client::{Client, ServiceError};
 use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::pb::v1::KeyspaceIdentity;
 use kv_proto::redis_rows::holds_redis_rows;
 
 use crate::error::{ErrorContext as _, MirrorError, Result};
@@ -125,14 +126,15 @@ pub(crate) async fn current_keyspace(client: &Client, name: &str) -> Result<Opti
     }
 }
 
-/// Replaces a keyspace's link.
-pub(crate) async fn set_link(client: &Client, name: &str, link: KeyspaceLink) -> Result<Keyspace> {
-    let name = name.to_owned();
-    change(client, UpdateKeyspaceRequest { name, link: Some(link), ..UpdateKeyspaceRequest::default() }).await
+/// Replaces the link of the keyspace `seen`, unless another keyspace has taken its name.
+pub(crate) async fn set_link(client: &Client, seen: &Keyspace, link: KeyspaceLink) -> Result<Keyspace> {
+    let request = UpdateKeyspaceRequest { name: seen.name.clone(), link: Some(link), ..Default::default() };
+    change(client, seen.identity(), request).await
 }
 
-async fn change(client: &Client, request: UpdateKeyspaceRequest) -> Result<Keyspace> {
+async fn change(client: &Client, seen: KeyspaceIdentity, request: UpdateKeyspaceRequest) -> Result<Keyspace> {
     let name = request.name.clone();
+    let request = request.bound_to(Some(seen));
     let changed = client.admin().latest().copying().update_keyspace(request).await;
     Ok(changed.doing(|| format!("change keyspace {name}"))?.keyspace.unwrap_or_default())
 }
@@ -205,11 +207,11 @@ impl Pair {
             Some(found) if standby_link(&found).is_some_and(|known| is_same_link(known, &link)) => found,
             Some(found) => {
                 self.check(source, &found, options).await?;
-                set_link(client, name, link).await?
+                set_link(client, &found, link).await?
             }
             None => {
                 let settings = Settings::of(source);
-                if settings.is_range {
+                let routes = if settings.is_range {
                     let routes = self.source.client.keyspace(name).routes().await;
                     let routes = routes.doing(|| format!("find keyspace {name}"))?;
                     if routes.keyspace().0 != source.keyspace_id {
@@ -217,18 +219,19 @@ impl Pair {
                             "keyspace {name} of the primary was just created again"
                         )));
                     }
-                    // With more shards, batches would end at the shard limit, and could split small transactions.
-                    create_copy(client, name, &settings, &routes, SHARDS_MAX).await?;
+                    Some(routes)
                 } else {
-                    create(client, (name, ""), &settings).await?;
-                }
-                change(client, UpdateKeyspaceRequest { link: Some(link), ..settings.complete(name) }).await?
+                    None
+                };
+                // With more shards, batches would end at the shard limit, and could split small transactions.
+                let created = create_standby(client, name, &settings, routes.as_deref(), SHARDS_MAX).await?;
+                change(client, created, UpdateKeyspaceRequest { link: Some(link), ..settings.complete(name) }).await?
             }
         };
         if linked.is_redis_copy != source.is_redis_copy && role == LinkRole::Follows {
             let is_redis_copy = Some(source.is_redis_copy);
-            change(client, UpdateKeyspaceRequest { name: name.to_owned(), is_redis_copy, ..Default::default() })
-                .await?;
+            let request = UpdateKeyspaceRequest { name: name.to_owned(), is_redis_copy, ..Default::default() };
+            change(client, linked.identity(), request).await?;
         }
         Ok(self.follower(source, &linked))
     }

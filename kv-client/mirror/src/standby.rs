@@ -151,8 +151,10 @@ pub struct PromoteOptions {
 /// As for [`promote`].
 pub async fn promote_with(client: &Client, standby: &Standby, options: PromoteOptions) -> Result<Option<State>> {
     let Standby { name, link, .. } = standby;
+    let seen = keyspaces(client).await?.into_iter().find(|keyspace| keyspace.name == *name);
+    let seen = seen.ok_or_else(|| MirrorError::refused(format!("keyspace {name} was deleted"), ""))?;
     if !standby.follows() {
-        set_link(client, name, KeyspaceLink { role: LinkRole::TookOver.into(), ..link.clone() }).await?;
+        set_link(client, &seen, KeyspaceLink { role: LinkRole::TookOver.into(), ..link.clone() }).await?;
         return Ok(None);
     }
     // Fence off any replicating process, so that the state read here is final.
@@ -172,7 +174,7 @@ pub async fn promote_with(client: &Client, standby: &Standby, options: PromoteOp
     if let Some(writer) = &mut writer {
         writer.discard_undo_log().await?;
     }
-    make_writable(client, name, link).await?;
+    make_writable(client, &seen, link).await?;
     // If this process has stalled, a replicating process has taken over and applied more changes.
     if let Some(stored) = read(&client.keyspace(name)).await?.filter(|stored| stored.state.owner != owner) {
         last = standby.with(Some(stored.state));
@@ -188,9 +190,9 @@ pub async fn promote_with(client: &Client, standby: &Standby, options: PromoteOp
 }
 
 /// Makes a standby accept writes from all clients, provided that its link is still `link`.
-pub(crate) async fn make_writable(client: &Client, name: &str, link: &KeyspaceLink) -> Result<()> {
+pub(crate) async fn make_writable(client: &Client, seen: &Keyspace, link: &KeyspaceLink) -> Result<()> {
     let link = KeyspaceLink { role: LinkRole::TookOver.into(), ..link.clone() };
-    with_retries(|| set_link(client, name, link.clone())).await.map(drop)
+    with_retries(|| set_link(client, seen, link.clone())).await.map(drop)
 }
 
 /// Deletes the replication state of a promoted keyspace. Returns whether it still existed.

@@ -63,6 +63,8 @@ struct Successor {
 /// A keyspace of the primary that this switchover has frozen.
 struct FrozenKeyspace {
     name: String,
+    /// Its record after the freeze.
+    keyspace: Keyspace,
     number: u64,
     /// The link to restore if the switchover is rolled back.
     before: KeyspaceLink,
@@ -119,7 +121,7 @@ pub async fn switch(
 /// Makes a standby writable, unless another process has fenced it.
 async fn open(target: &Client, successor: &Successor) -> Result<()> {
     let name = successor.follower.name();
-    make_writable(target, name, &successor.standby.link()).await?;
+    make_writable(target, &successor.standby.keyspace, &successor.standby.link()).await?;
     tidy_up(target, name).await.map(drop)
 }
 
@@ -261,17 +263,26 @@ async fn freeze(pair: &Pair, copies: &[Replication<'_>], frozen: &mut Vec<Frozen
     let source = &pair.source.client;
     let link = pair.target.link(LinkRole::HandedOver).await?;
     let listed = keyspaces(source).await?;
-    let find = |name: &str| listed.iter().find(|keyspace| keyspace.name == name).cloned().unwrap_or_default();
-    let linked = copies.iter().map(|copy| freeze_one(source, copy.name(), &link, find(copy.name()).epoch));
+    let find = |name: &str| {
+        let found = listed.iter().find(|keyspace| keyspace.name == name).cloned();
+        found.unwrap_or_else(|| Keyspace { name: name.to_owned(), ..Keyspace::default() })
+    };
+    let linked = copies.iter().map(|copy| freeze_one(source, find(copy.name()), &link));
     let mut ended = Ok(());
     for (copy, linked) in copies.iter().zip(join_all(linked).await) {
         let name = copy.name().to_owned();
         let before = find(&name);
         match linked {
             Ok(linked) => {
-                let number = linked.link.unwrap_or_default().number;
+                let number = linked.link.as_ref().map_or(0, |link| link.number);
                 let was_writable = was_writable_until(&before, number);
-                frozen.push(FrozenKeyspace { name, number, before: rollback_link(before.link), was_writable });
+                frozen.push(FrozenKeyspace {
+                    name,
+                    keyspace: linked,
+                    number,
+                    before: rollback_link(before.link),
+                    was_writable,
+                });
             }
             Err(error) if error.is_transient() => {
                 let why = format!("{error}; keyspace {name} of the primary may now refuse writes");
@@ -283,18 +294,19 @@ async fn freeze(pair: &Pair, copies: &[Replication<'_>], frozen: &mut Vec<Frozen
     ended
 }
 
-/// Freezes a keyspace that had this epoch. An attempt with an unknown outcome is not repeated if an operator has undone it.
-async fn freeze_one(source: &Client, name: &str, link: &KeyspaceLink, epoch: u64) -> Result<Keyspace> {
+/// Freezes the keyspace `seen`. An attempt with an unknown outcome is not repeated if an operator has undone it.
+async fn freeze_one(source: &Client, seen: Keyspace, link: &KeyspaceLink) -> Result<Keyspace> {
+    let name = seen.name.as_str();
     let is_retry = AtomicBool::new(false);
     with_retries(|| async {
         if is_retry.swap(true, Ordering::Relaxed)
             && let Some(current) = current_keyspace(source, name).await?.and_then(|keyspace| keyspace.link)
             && current.role() == LinkRole::TookOver
-            && current.number > epoch
+            && current.number > seen.epoch
         {
             return Err(aborted(name));
         }
-        set_link(source, name, link.clone()).await
+        set_link(source, &seen, link.clone()).await
     })
     .await
 }
@@ -403,7 +415,7 @@ async fn roll_back(
 
 /// Unfreezes a keyspace, unless its standby has taken over or still can.
 async fn unfreeze(pair: &Pair, successor: &Successor, frozen: &FrozenKeyspace, is_promoted: bool) -> Result<()> {
-    let FrozenKeyspace { name, number, before, was_writable } = frozen;
+    let FrozenKeyspace { keyspace, number, before, was_writable, .. } = frozen;
     if is_promoted {
         return Err(MirrorError::refused("the standby has taken over", ""));
     }
@@ -413,7 +425,7 @@ async fn unfreeze(pair: &Pair, successor: &Successor, frozen: &FrozenKeyspace, i
         Some(FencedStandby::fence(&pair.target.client, &successor.standby.keyspace).await?)
     };
     let link = KeyspaceLink { number: *number, ..before.clone() };
-    let unfrozen = with_retries(|| set_link(&pair.source.client, name, link.clone())).await;
+    let unfrozen = with_retries(|| set_link(&pair.source.client, keyspace, link.clone())).await;
     if let Some(fenced) = fenced {
         // A failure costs only a comparison of all keys, and must not hide the cause of the rollback.
         let _ = fenced.resume_replication().await;

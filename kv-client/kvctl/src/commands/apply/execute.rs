@@ -42,7 +42,7 @@ impl Context {
             let name = &keyspace.name;
             let request =
                 UpdateKeyspaceRequest { name: name.clone(), retention_seconds: Some(0), ..Default::default() };
-            let request = identity::update(request, Some(keyspace.identity()));
+            let request = request.bound_to(Some(keyspace.identity()));
             self.write(&format!("update keyspace {name}"), self.admin().update_keyspace(request)).await?;
             self.output
                 .alert(&format!("warning: keyspace {name} is not archived, because the file sets its retention to 0"));
@@ -69,7 +69,7 @@ impl Context {
                     self.await_ready(KeyspaceListing { keyspace: created.keyspace, shards: 0 }).await?;
                 }
                 if change.action == Action::Update || requests::needs_update(change) {
-                    let request = identity::update(requests::update_keyspace(change), seen);
+                    let request = requests::update_keyspace(change).bound_to(seen);
                     self.write(doing, admin.update_keyspace(request)).await?;
                 }
                 Vec::new()

@@ -10,8 +10,8 @@ use clap::Subcommand;
 use kv_backup::target::Target;
 use kv_proto::levels::RESTORABLE_RANGES;
 use kv_proto::pb::admin::v1::{
-    BackupSchedule, Catalog, CreateBackupScheduleRequest, DeleteBackupScheduleRequest, ListBackupSchedulesRequest,
-    UpdateKeyspaceRequest,
+    BackupSchedule, Catalog, CreateBackupScheduleRequest, DeleteBackupScheduleRequest, Keyspace,
+    ListBackupSchedulesRequest, UpdateKeyspaceRequest,
 };
 use kv_proto::schedules::ARCHIVE_RETENTION_SECONDS;
 use kv_proto::timestamp;
@@ -178,7 +178,9 @@ impl Context {
         }
         for name in names.iter().filter(|_| before.feature_level < RESTORABLE_RANGES) {
             let retention_seconds = Some(ARCHIVE_RETENTION_SECONDS);
-            let request = UpdateKeyspaceRequest { name: name.clone(), retention_seconds, ..Default::default() };
+            let seen = before.keyspaces.iter().find(|keyspace| keyspace.name == *name);
+            let request = UpdateKeyspaceRequest { name: name.clone(), retention_seconds, ..Default::default() }
+                .bound_to(seen.map(Keyspace::identity));
             let updated =
                 self.write(&format!("set the retention of {name}"), self.admin().update_keyspace(request)).await;
             updated.map_err(|failure| failure.advise("the schedule exists: kvctl doctor shows what it leaves out"))?;

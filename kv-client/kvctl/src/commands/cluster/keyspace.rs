@@ -248,7 +248,7 @@ impl Context {
         let fast_failover = request.fast_failover;
         self.check_failover_level(fast_failover).await?;
         let seen = self.keyspace_identity(&request.name).await?;
-        let request = identity::update(request, seen);
+        let request = request.bound_to(seen);
         let losses = self.update_losses(&request).await?;
         let warnings: Vec<_> = losses.iter().map(|loss| format!("keyspace {name}: discards {loss}")).collect();
         self.confirm_losses(&warnings, yes).await?;

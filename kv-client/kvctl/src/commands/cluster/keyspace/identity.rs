@@ -14,12 +14,6 @@ pub(crate) fn deletion(name: &str, seen: Option<KeyspaceIdentity>) -> DeleteKeys
     DeleteKeyspaceRequest { name: name.to_owned(), keyspace_id, generation }
 }
 
-/// Restricts an update to the keyspace with this identity.
-pub(crate) fn update(request: UpdateKeyspaceRequest, seen: Option<KeyspaceIdentity>) -> UpdateKeyspaceRequest {
-    let (keyspace_id, generation) = seen.map(|seen| (seen.id, seen.generation)).unzip();
-    UpdateKeyspaceRequest { keyspace_id, generation, ..request }
-}
-
 impl Context {
     /// Returns what a name means now, which may be no keyspace. Returns `None` if the cluster does not say.
     pub(super) async fn keyspace_identity(&self, name: &str) -> Result<Option<KeyspaceIdentity>, Failure> {
