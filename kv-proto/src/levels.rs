@@ -177,6 +177,9 @@ pub const SCRIPT_QUOTAS: u32 = 30;
 /// The cursors of scans and range deletions name the cluster and the keyspace generation that issued them.
 pub const CURSOR_ORIGINS: u32 = 30;
 
+/// All nodes name the cluster in the join tokens that they issue.
+pub const NAMED_JOIN_TOKENS: u32 = 30;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]

@@ -288,6 +288,7 @@ impl Records {
             settings: cluster.settings,
             storage_key_generation: cluster.storage_key_generation,
             alert_webhook: cluster.alert_webhook,
+            has_only_named_join_tokens: cluster.has_only_named_join_tokens,
             users: self.users.into_values().collect(),
             roles: self.roles.into_values().collect(),
             tenants: self.tenants.into_values().collect(),

@@ -5,7 +5,7 @@ use kv_node_catalog::lineage::DEFAULT_KEYSPACE_ID;
 use kv_node_catalog::records::{FORMAT, Record};
 use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::keys;
-use kv_proto::levels::FAST_FAILOVER;
+use kv_proto::levels::{FAST_FAILOVER, NAMED_JOIN_TOKENS};
 use kv_proto::pb::access::v1::SecurityMode;
 use kv_proto::pb::admin::v1::{
     Cluster, Keyspace, KeyspaceKind, KeyspaceState, Node, Replica, ReplicaRole, Setting, Shard,
@@ -61,6 +61,7 @@ pub fn first_records(
         alert_webhook: None,
         deleted_etcd_keyspaces: Vec::new(),
         next_backup_schedule_id: 1,
+        has_only_named_join_tokens: feature_level >= NAMED_JOIN_TOKENS,
     }));
     change.put(Record::Keyspace(Keyspace {
         keyspace_id: SYSTEM_KEYSPACE.0,

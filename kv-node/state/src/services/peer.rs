@@ -99,7 +99,10 @@ impl PeerApi {
             return if is_let_in { Ok((Bytes::new(), false)) } else { Err(unknown(why)) };
         }
         let join_token = JoinToken::open(&self.shared.keyring.secrets(), self.shared.cluster_id(), text);
-        let join_token = join_token.ok_or_else(|| unknown("the join token was not issued by this cluster"))?;
+        // Releases up to 0.1.1 name no cluster, and a cluster that was restored from theirs may have the same secret.
+        let is_own = |token: &JoinToken| !token.cluster_id.is_empty() || !view.catalog().has_only_named_join_tokens;
+        let join_token =
+            join_token.filter(is_own).ok_or_else(|| unknown("the join token was not issued by this cluster"))?;
         let instance_id = &request.get_ref().instance_id;
         let is_member = view.members().any(|node| node.instance_id == *instance_id);
         let is_valid = join_token.expires_ms > now_ms();
