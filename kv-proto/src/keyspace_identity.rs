@@ -11,6 +11,15 @@ impl Keyspace {
         let generation = self.lineage.as_ref().map_or(0, |lineage| lineage.generation);
         KeyspaceIdentity { id: self.keyspace_id, generation }
     }
+
+    /// Like [`Self::identity`], but a forced recovery does not change it. Nodes compare it for reads and writes, so they
+    /// need not learn of a recovery at the same time.
+    #[must_use]
+    #[inline]
+    pub fn lasting_identity(&self) -> KeyspaceIdentity {
+        let generation = self.lineage.as_ref().map_or(0, |one| one.first_generation.unwrap_or(one.generation));
+        KeyspaceIdentity { id: self.keyspace_id, generation }
+    }
 }
 
 impl KeyspaceIdentity {

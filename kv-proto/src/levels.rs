@@ -180,6 +180,9 @@ pub const CURSOR_ORIGINS: u32 = 30;
 /// All nodes name the cluster in the join tokens that they issue.
 pub const NAMED_JOIN_TOKENS: u32 = 30;
 
+/// A keyspace remembers its first generation, so that a forced recovery does not change its identity for requests.
+pub const FIRST_GENERATIONS: u32 = 30;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -202,6 +205,7 @@ const _: () = assert!(AUDIT_TRAILS <= NEWEST && NAMED_ATTEMPTS <= NEWEST && LEAS
 const _: () = assert!(
     RETAINED_SNAPSHOT_PINS <= NEWEST && REDIS_FENCES <= NEWEST && CURSOR_ORIGINS <= NEWEST && SCRIPT_QUOTAS <= NEWEST
 );
+const _: () = assert!(NAMED_JOIN_TOKENS <= NEWEST && FIRST_GENERATIONS <= NEWEST);
 const _: () = assert!(HISTORY <= NEWEST && QUERY_STATS <= NEWEST && TRANSIENT_REDIS_REFUSALS <= NEWEST);
 const _: () = assert!(BLOB_FILES <= NEWEST && RANGE_TOMBSTONES <= NEWEST && INGESTION <= NEWEST && PATCHES <= NEWEST);
 const _: () = assert!(REDIS_KEYSPACES <= NEWEST && SNAPSHOT_RELEASE <= NEWEST && MERGED_CHANGE_BUFFERS <= NEWEST);

@@ -11,7 +11,7 @@
 //!
 //! Not here: checking a position against the lineage (`watch/marker`).
 
-use kv_proto::levels::{LINEAGE, of_catalog};
+use kv_proto::levels::{FIRST_GENERATIONS, LINEAGE, of_catalog};
 use kv_proto::pb::admin::v1::{Keyspace, KeyspaceLineage, KeyspaceLink, LinkRole};
 
 use super::records::Records;
@@ -22,7 +22,18 @@ pub const DEFAULT_KEYSPACE_ID: u32 = 2;
 /// Whether the cluster's feature level permits lineages.
 #[must_use]
 pub fn is_enabled(records: &Records) -> bool {
-    records.cluster.as_ref().is_some_and(|cluster| of_catalog(cluster.feature_level, 0).0 >= LINEAGE)
+    has_level(records, LINEAGE)
+}
+
+fn has_level(records: &Records, level: u32) -> bool {
+    records.cluster.as_ref().is_some_and(|cluster| of_catalog(cluster.feature_level, 0).0 >= level)
+}
+
+/// Invalidates all positions of a keyspace that has lost writes, but keeps its identity for requests.
+pub fn recover(keyspace: &mut Keyspace, records: &Records, now_ms: u64) {
+    let first = keyspace.lasting_identity().generation;
+    start_generation(keyspace, now_ms);
+    keyspace.lineage.get_or_insert_default().first_generation = has_level(records, FIRST_GENERATIONS).then_some(first);
 }
 
 /// Invalidates all positions of the keyspace.
@@ -83,6 +94,18 @@ mod tests {
         start_generation(&mut keyspace, 500);
         start_generation(&mut keyspace, 100);
         assert_eq!(lineage(&keyspace), (501, 100, ""));
+    }
+
+    #[test]
+    fn recoveries_keep_the_lasting_identity_once_all_nodes_can_store_it() {
+        for (feature_level, lasting) in [(FIRST_GENERATIONS, 0), (FIRST_GENERATIONS - 1, 200)] {
+            let cluster = Some(kv_proto::pb::admin::v1::Cluster { feature_level, ..Default::default() });
+            let records = Records { cluster, ..Records::default() };
+            let mut keyspace = Keyspace::default();
+            recover(&mut keyspace, &records, 100);
+            recover(&mut keyspace, &records, 200);
+            assert_eq!((keyspace.identity().generation, keyspace.lasting_identity().generation), (200, lasting));
+        }
     }
 
     #[test]

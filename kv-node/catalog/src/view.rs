@@ -81,8 +81,9 @@ impl CatalogView {
         let policies = Policies::new(&catalog.keyspaces, &catalog.tenants);
         let links = Links::new(&catalog.keyspaces);
         let serving = catalog.keyspaces.iter().filter(|keyspace| serves(keyspace));
-        let databases =
-            serving.filter_map(|keyspace| Some((redis_rows::database(&keyspace.name)?, keyspace.identity()))).collect();
+        let databases = serving
+            .filter_map(|keyspace| Some((redis_rows::database(&keyspace.name)?, keyspace.lasting_identity())))
+            .collect();
         let catalog = Arc::new(catalog);
         Ok(Self { catalog, keyspaces, databases, shards, by_start, access, policies, links, ..Self::default() })
     }

@@ -34,7 +34,9 @@ pub const NO_LEADER_RETRY: Duration = Duration::from_millis(100);
 pub struct Space {
     /// The keyspace's id.
     pub id: KeyspaceId,
-    /// Distinguishes the keyspaces that have had this id.
+    /// Distinguishes the keyspaces that have had this id. A forced recovery does not change it.
+    pub first_generation: u64,
+    /// The generation to which watch positions belong.
     pub generation: u64,
     /// The version of the catalog in which the name was resolved or last confirmed.
     pub catalog_version: u64,
@@ -66,6 +68,7 @@ impl Space {
     pub fn of(keyspace: &Keyspace, view: &CatalogView) -> Self {
         Self {
             id: KeyspaceId(keyspace.keyspace_id),
+            first_generation: keyspace.lasting_identity().generation,
             generation: keyspace.identity().generation,
             catalog_version: view.version(),
             tenant_id: keyspace.tenant_id,
@@ -81,7 +84,7 @@ impl Space {
     #[must_use]
     #[inline]
     pub fn identity(&self) -> KeyspaceIdentity {
-        KeyspaceIdentity { id: self.id.0, generation: self.generation }
+        KeyspaceIdentity { id: self.id.0, generation: self.first_generation }
     }
 
     /// Converts a user key to its stored form.
@@ -204,7 +207,10 @@ impl RoutingState<'_> {
             let name = if name.is_empty() { "default" } else { name };
             return Err(ServiceError::KeyspaceNotFound { name: name.to_owned() });
         };
-        if header.keyspace_identity.is_some_and(|admitted| admitted != keyspace.identity()) {
+        // A relayed watch names the current generation.
+        let is_other =
+            |admitted: KeyspaceIdentity| admitted != keyspace.lasting_identity() && admitted != keyspace.identity();
+        if header.keyspace_identity.is_some_and(is_other) {
             return Err(replaced());
         }
         if let Some(shard) = shard

@@ -44,7 +44,7 @@ impl ClusterState<'_> {
             }
         }
         for mut keyspace in keyspace_ids.iter().filter_map(|id| self.records.keyspaces.get(id)).cloned() {
-            lineage::start_generation(&mut keyspace, self.observed.now_ms);
+            lineage::recover(&mut keyspace, self.records, self.observed.now_ms);
             keyspace.epoch += 1;
             change.put(Record::Keyspace(keyspace));
         }

@@ -226,7 +226,9 @@ impl Database {
     pub(super) fn is_gone(&self) -> bool {
         let view = self.server.shared().view.load();
         view.version() != self.space.catalog_version
-            && view.keyspace(&self.name).is_none_or(|now| !serves(now) || now.identity() != self.space.identity())
+            && view
+                .keyspace(&self.name)
+                .is_none_or(|now| !serves(now) || now.lasting_identity() != self.space.identity())
     }
 
     /// Takes a snapshot of the database, which stays readable for at most [`COMMAND_TIMEOUT`]. Returns `None` if that

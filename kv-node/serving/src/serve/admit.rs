@@ -44,7 +44,7 @@ impl Server {
         let (permissions, lease_check) = self.permit(caller, &view, space.as_ref(), request)?;
         let space = space?;
         if let Some(cursor) = cursor_origin::of_request(request) {
-            cursor_origin::remove(cursor, self.shared.cluster_id(), cursor_origin::generation(&space))?;
+            cursor_origin::remove(cursor, self.shared.cluster_id(), space.first_generation)?;
         }
         if let CallerPermissions::Bound(principal) = &permissions {
             requests::mix_session(request, &principal.mask);

@@ -1,11 +1,11 @@
-//! Ties the cursor of a scan or range deletion to the cluster and the keyspace generation that issued it.
+//! Ties the cursor of a scan or range deletion to the cluster and the keyspace that issued it.
 //!
 //! A cursor's fingerprint has only the keyspace's id, which a rebuilt cluster and every keyspace named `default` use
 //! again. The node that the client contacts therefore puts a prefix before the cursor, and removes it from the next
 //! request:
 //!
 //! ```text
-//! 02 | CRC32C of the generation and the cluster id (4 bytes, big endian) | cursor
+//! 02 | CRC32C of the keyspace's first generation and the cluster id (4 bytes, big endian) | cursor
 //! ```
 //!
 //! Invariants: a cursor without the prefix is accepted, so that a scan outlives an upgrade.
@@ -13,8 +13,6 @@
 //! Not here: the cursor itself (`requests::scan::cursor`), whose first byte is never 02.
 
 use bytes::{Buf as _, Bytes};
-use kv_node_catalog::lineage::DEFAULT_KEYSPACE_ID;
-use kv_node_state::router::Space;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::CURSOR_ORIGINS;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -45,11 +43,6 @@ pub(super) fn of_response(response: &mut Response) -> Option<&mut Bytes> {
         return None;
     };
     Some(cursor)
-}
-
-/// Returns the generation that a cursor names. Only `default` needs one, and other scans then outlast a forced recovery.
-pub(super) fn generation(space: &Space) -> u64 {
-    if space.id.0 == DEFAULT_KEYSPACE_ID { space.generation } else { 0 }
 }
 
 fn prefix(cluster_id: &str, generation: u64) -> [u8; 5] {
@@ -84,7 +77,7 @@ impl Server {
     pub(super) fn add_cursor_origin(&self, cursor: &mut Bytes, request: &Request, admission: &Admission) {
         let is_for_client = !admission.origin.is_node && requests::header(request).hops == 0;
         if is_for_client && self.shared.host.context().level() >= CURSOR_ORIGINS {
-            add(cursor, self.shared.cluster_id(), generation(&admission.space));
+            add(cursor, self.shared.cluster_id(), admission.space.first_generation);
         }
     }
 }

@@ -140,7 +140,9 @@ mod tests {
     use super::*;
 
     fn keyspace() -> Keyspace {
-        let lineage = KeyspaceLineage { generation: 7, unmarked_since_ms: 100, predecessor_cluster_id: "old".into() };
+        let predecessor_cluster_id = "old".into();
+        let lineage =
+            KeyspaceLineage { generation: 7, unmarked_since_ms: 100, predecessor_cluster_id, first_generation: None };
         Keyspace { keyspace_id: 2, lineage: Some(lineage), ..Keyspace::default() }
     }
 

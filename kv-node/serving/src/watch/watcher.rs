@@ -21,7 +21,7 @@ use kv_node_base::time::now_ms;
 use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_node_state::errors;
 use kv_node_state::node::shared::check_not_erased;
-use kv_node_state::router::{Space, no_leader};
+use kv_node_state::router::{Space, no_leader, replaced};
 use kv_node_state::security::access::caller::{Caller, KeyScope, NamedKeyspace};
 use kv_node_state::security::access::denial::AccessError;
 use kv_node_state::security::audit::actor::Actor;
@@ -37,7 +37,7 @@ use kv_proto::pb::v1::start_watch::Keys;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::{
-    RequestHeader, StartWatch, UserRange, WatchPosition, WatchRequest, WatchResponse, WatchStarted,
+    KeyspaceIdentity, RequestHeader, StartWatch, UserRange, WatchPosition, WatchRequest, WatchResponse, WatchStarted,
 };
 use kv_proto::positions::{Positions, position as encode_position};
 use kv_proto::slot::Slots;
@@ -178,8 +178,11 @@ impl Watcher {
         if self.header.hops == 0 {
             return keyspace.map_or(Ok(()), |keyspace| marker::check_generation(self.space.generation, keyspace));
         }
-        // A node that forwards a watch ends it by its own catalog. It may have missed an erasure, and still have the
-        // keys.
+        // A node that forwards a watch ends it by its own catalog. It may have missed a forced recovery, and have accepted
+        // a position from before it. Or it may have missed an erasure, and still have the keys.
+        if self.header.keyspace_identity.is_some_and(|admitted| admitted.generation != space.generation) {
+            return Err(replaced().into());
+        }
         let tenant = view.policies().tenant(space.tenant_id).filter(|_| !self.options.keys_only);
         Ok(tenant.map_or(Ok(()), |tenant| check_not_erased(tenant))?)
     }
@@ -447,7 +450,10 @@ impl Watcher {
             header: Some(RequestHeader {
                 hops: 1,
                 cluster_id: shared.cluster_id().to_owned(),
-                keyspace_identity: Some(self.space.identity()),
+                keyspace_identity: Some(KeyspaceIdentity {
+                    generation: self.space.generation,
+                    ..self.space.identity()
+                }),
                 ..self.header.clone()
             }),
             keys: Some(keys_of(&self.selector)),

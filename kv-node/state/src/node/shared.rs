@@ -218,7 +218,8 @@ impl NodeShared {
         let view = self.view.load();
         let Some(tenant) = view.policies().tenant(space.tenant_id) else {
             // Only a keyspace that releases up to 0.1.1 created for a deleted tenant outlives it, and is not encrypted.
-            let keyspace = view.keyspace_by_id(space.id).filter(|keyspace| keyspace.identity() == space.identity());
+            let keyspace =
+                view.keyspace_by_id(space.id).filter(|keyspace| keyspace.lasting_identity() == space.identity());
             return keyspace.map(|_| None).ok_or_else(replaced);
         };
         if !tenant.is_sealed {

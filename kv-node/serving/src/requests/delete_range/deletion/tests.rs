@@ -18,6 +18,7 @@ fn resume(request: &DeleteRangeRequest, layout: Layout) -> Result<Deletion<'_>, 
 fn space(layout: Layout) -> Space {
     Space {
         id: KeyspaceId(2),
+        first_generation: 0,
         generation: 0,
         catalog_version: 1,
         tenant_id: 0,
