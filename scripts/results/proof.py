@@ -11,7 +11,6 @@ from datetime import date
 from pathlib import Path
 
 from markdown import replace_block
-from proof_goals import goals
 from proof_page import page
 from proof_records import PARTS, Part, Plan, Record, Result
 from proof_store import Store, read_parts
@@ -25,11 +24,10 @@ def pages(root: Path) -> dict[Path, str]:
     parts = read_parts(root / RECORDS)
     lines = (root / RECORDS / "stages.txt").read_text().splitlines()
     stages = {name: stages for name, *stages in map(str.split, lines)}
-    readme, methods = root / "README.md", root / "docs/internals/benchmarking.md"
+    readme = root / "README.md"
     return {
         root / "docs/results/tests.md": page(parts, stages),
         readme: replace_block(readme.read_text(), "proof", summary(parts, README_OMISSIONS_MAX)),
-        methods: replace_block(methods.read_text(), "long-test goals", goals(parts)),
     }
 
 

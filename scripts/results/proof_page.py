@@ -1,6 +1,6 @@
 """The page docs/results/tests.md. It depends on the records alone, so parts may run on different days and machines.
 
-A section without runs is left out. Not here: whether the figures reach the project's goals (proof_goals).
+A section without runs is left out. The page judges no figure: each test asserts its own limits.
 """
 
 from collections import Counter
@@ -19,7 +19,7 @@ INTRODUCTION = """# Results of the long tests
 `scripts/proof report` generates this page from the [records](../testing/results.md) in `tests/proof`.
 [Testing](../testing/README.md#the-long-tier) describes the tests, and each [guarantee](../reference/guarantees.md)
 names the test that checks it. A *storm* injects kills, network partitions and clock jumps into a real cluster under
-load. Contributors compare these figures with [goals](../internals/benchmarking.md#goals-of-the-long-tests)."""
+load."""
 
 KIND_TITLES = {
     **{kind: f"storms {variant}" for kind, variant in STORMS.items()},

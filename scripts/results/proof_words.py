@@ -16,7 +16,7 @@ def listed(items: Iterable[str], conjunction: str = "and") -> str:
 
 
 def percent(part: int, whole: int, decimals: int) -> str:
-    """A share, rounded down so that it never seems to reach a goal that it missed."""
+    """A share, rounded down so that it never seems to reach a limit that it missed."""
     units, fraction = divmod(part * 100 * 10**decimals // max(whole, 1), 10**decimals)
     return f"{units}.{fraction:0{decimals}}%"
 

@@ -1,4 +1,4 @@
-"""The report of the long tier: the README's summary, docs/results/tests.md and the table of goals."""
+"""The report of the long tier: the README's summary and docs/results/tests.md."""
 
 import re
 import sys
@@ -13,7 +13,6 @@ sys.path.insert(0, str(ROOT / "scripts/results"))
 
 from markdown import replace_block  # noqa: E402
 from proof import pages  # noqa: E402
-from proof_goals import GOALS, goals  # noqa: E402
 from proof_page import page  # noqa: E402
 from proof_records import PARTS, Part, Record, Result  # noqa: E402
 from proof_runs import Run  # noqa: E402
@@ -170,7 +169,6 @@ class Findings(unittest.TestCase):
         self.assertIn("include 20 power cuts. **A guarantee was broken**: 1 violation", summary_of(part))
         self.assertIn("| power cuts | 1 | 0.0 | 20 | 12 | |", page_of(part))
         self.assertIn("| **broken guarantee**: 1 violation; passed when repeated |", page_of(part))
-        self.assertIn(", 9 writes; a run failed in part disks | **missed** |", goals([part]))
 
     def test_only_a_full_pass_on_changed_code_clears_a_failure(self) -> None:
         for later, stands in [
@@ -218,9 +216,9 @@ class Figures(unittest.TestCase):
         self.assertIn(" in 1 storm.", summary_of(storms))
         self.assertIn("| saturation | 1 | 0.0 | 5 | | 8 |", page_of(storms))
         self.assertNotIn("| 70 |", page_of(storms))
-        self.assertIn(" 30 checked,", goals([storms]))
+        self.assertIn("| storms at full load | 1 | 0.0 | 2 | 30 | |", page_of(storms))
 
-    def test_the_summary_gives_dates_sizes_and_the_longest_pause_after_a_leader_kill_but_no_goals(self) -> None:
+    def test_the_summary_gives_dates_sizes_and_the_longest_pause_after_a_leader_kill(self) -> None:
         soak = {"kind": "soak", "seconds": 120, "faults": {"kill": 1}}
         text = summary_of(
             passed("storms", {"kind": "cluster", "leader_kill_ms": 3333}, {"kind": "cluster", "leader_kill_ms": 900}),
@@ -268,7 +266,6 @@ class Figures(unittest.TestCase):
         self.assertIn("`b`, got 2. **Failed**: `b`.", text)
         self.assertIn("caught 1 of 2. The mutants are 2 in kv-raft. **Missed**: `two`.", text)
         self.assertIn("| kv-raft | 3,000 | 66.6% |", text)
-        self.assertIn("2 missed (fuzzing, mutants).", goals(parts))
 
     def test_the_advisories_state_the_date_and_origin_of_their_database(self) -> None:
         for is_local in (0, 1):
@@ -276,84 +273,16 @@ class Figures(unittest.TestCase):
             self.assertIn("as of 2026-08-21", text)
             self.assertEqual("a local copy" in text, is_local)
 
+    def test_the_soak_shows_what_was_not_served_and_what_grew(self) -> None:
+        requests = {"requests": 1_000_000, "requests_served": 999_899, "seconds": 1000, "seconds_served": 999}
+        disk = {"kind": "soak-resource", "name": "disk", "node": 2, "flat": 0}
+        text = page_of(passed("soak", {"kind": "soak-protocol", "name": "Redis", **requests}, disk))
+        self.assertIn("| Redis | 1,000,000 | 101 | 1,000 | 1 |", text)
+        self.assertIn("| disk, node 2 | **growing** |", text)
 
-class Goals(unittest.TestCase):
-    """The verdicts for contributors."""
-
-    def test_a_goal_without_runs_is_not_met(self) -> None:
-        self.assertEqual(goals([passed("simulation")]).count("| | not run |"), len(GOALS))
-        text = goals([passed("disks", CUTS), passed("soak", {"kind": "soak", "seconds": 60})])
-        self.assertIn("goals: 1 met, 24 not run, 3 missed (encrypted disks, separated values, soak).", text)
-
-    def test_a_goal_is_met_by_its_figures_and_by_no_less(self) -> None:
-        def table(rate: int) -> str:
-            load = {"seconds": 600, "under_faults": rate * 600, "per_second": rate, "operations": 1_000_000}
-            storm = {"kind": "cluster", "leader_kills": 2, "leader_kill_ms": 2900, "served_after_ms": 10_001, **load}
-            return goals([passed("storms", storm, storm)])
-
-        self.assertIn("| 2,000/s (slowest storm 2,000/s), 2,000,000 checked, 0 undecided | met |", table(2000))
-        self.assertIn("| worst of 4: 2.9 s | met |", table(2000))
-        self.assertIn("| worst of 2: 10.001 s | **missed** |", table(2000))
-        self.assertIn("0 undecided | **missed** |", table(1999))
-
-    def test_separated_values_need_a_power_cut_and_each_disk_fault_on_blob_files(self) -> None:
-        cut = {"kind": "power-cut", "blob_faults": 1, "faults": {"power": 1}}
-        four = {"kind": "disk", "blob_faults": 4, "faults": {"eio": 1, "enospc": 1, "torn": 1, "rot": 1}}
-        fifth = {"kind": "disk", "blob_faults": 1, "faults": {"slow": 1}}
-        for runs, row in [
-            ([cut, four, fifth], "blob files | 1 power cut, 5 disk faults | met |"),
-            ([cut, four, fifth], "encrypted nodes | 0 power cuts, 0 disk faults | **missed** |"),
-            ([cut, four, four], "blob files | 1 power cut, 8 disk faults | **missed** |"),
-            ([CUTS, four, fifth], "blob files | 0 power cuts, 5 disk faults | **missed** |"),
-        ]:
-            self.assertIn(row, goals([passed("disks", *runs)]))
-
-    def test_a_part_that_failed_reaches_no_goal(self) -> None:
-        for other, end in [
-            (record(), " | met"),
-            (record(skipped=["a check"]), " | met"),
-            (failure(), "; part disks failed | **missed**"),
-            (record(result=Result.INTERRUPTED), "; part disks is unfinished | **missed**"),
-        ]:
-            self.assertIn(f", 9 writes{end} |", goals([Part("disks", [record(CUTS, stage="b"), other])]))
-
-    def test_runs_of_another_part_add_nothing_to_a_goal_but_their_failures_count(self) -> None:
-        def table(run: Fields) -> str:
-            return goals([Part("cluster", [failure(run)]), passed("disks", CUTS)])
-
-        self.assertIn("| 20 cuts (0 with encryption), 9 writes | met |", table(CUTS))
-        for field in ("violations", "aborted"):
-            self.assertIn("9 writes; a run failed in part cluster | **missed** |", table({**CUTS, field: 1}))
-
-    def test_each_protocol_and_each_resource_of_the_soak_must_reach_the_goal(self) -> None:
-        protocol = {"kind": "soak-protocol", "requests": 1_000_000, "seconds": 1000, "seconds_served": 999}
-        soak = passed(
-            "soak",
-            {**protocol, "name": "gRPC", "requests_served": 1_000_000},
-            {**protocol, "name": "Redis", "requests_served": 999_899},
-            {"kind": "soak-resource", "name": "memory", "flat": 1},
-            {"kind": "soak-resource", "name": "disk", "flat": 1},
-            {"kind": "soak-resource", "name": "disk", "flat": 0},
-        )
-        self.assertIn("| 100.000% of gRPC and 99.989% of Redis requests | **missed** |", goals([soak]))
-        self.assertIn("| 99.900% of gRPC and 99.900% of Redis seconds | met |", goals([soak]))
-        self.assertIn("| memory flat, open files undecided, disk growing | **missed** |", goals([soak]))
-        self.assertIn("| Redis | 1,000,000 | 101 | 1,000 | 1 |", page_of(soak))
-
-    def test_operations_under_pressure_reach_their_goal_only_at_full_size_and_within_their_limits(self) -> None:
-        def part(percent: int, log_mib: int) -> Part:
-            sizes = {"acknowledged_bytes": 10, "log_bytes": log_mib, "peak_bytes": 96, "budget_bytes": 128}
-            operation: Fields = {"kind": "pressure-operation", "condition": "slow", "name": "import"}
-            operation |= {"duration_ms": 1500, **{name: mib << 20 for name, mib in sizes.items()}}
-            return passed("pressure", *[operation] * 20, {"kind": "pressure", "percent": percent})
-
-        self.assertIn("| 20 operations, log 1.10 times, memory 0.75 times | met |", goals([part(100, 11)]))
-        self.assertIn("log 1.30 times, memory 0.75 times | **missed** |", goals([part(100, 13)]))
-        self.assertIn(", with 10% of the data | **missed** |", goals([part(10, 11)]))
+    def test_the_sizes_of_the_operations_under_one_condition_are_added_up(self) -> None:
+        sizes = {"acknowledged_bytes": 10, "log_bytes": 11, "peak_bytes": 96, "budget_bytes": 128}
+        operation: Fields = {"kind": "pressure-operation", "condition": "slow", "name": "import"}
+        operation |= {"duration_ms": 1500, **{name: mib << 20 for name, mib in sizes.items()}}
         rows = "| import | 1.5 s |\n| acknowledged, MiB | 200 |\n| log, MiB | 220 |\n| peak memory, MiB | 96 of 128 |"
-        self.assertIn(rows, page_of(part(100, 11)))
-
-    def test_a_leak_check_counts_only_if_its_control_found_every_kind_of_leak(self) -> None:
-        for leaks, end in ((0, "not found | **missed** |"), (1, "found | met |")):
-            run = {"kind": "memcheck", "control": {"rust_leaks": 1, "env_leaks": 1, "rocksdb_leaks": leaks}}
-            self.assertIn(f"planted leaks {end}", goals([passed("leaks", run)]))
+        self.assertIn(rows, page_of(passed("pressure", *[operation] * 20)))

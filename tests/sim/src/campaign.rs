@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kv_workloads::registry::SIMULATED_PATHS;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tracing_subscriber::filter::Targets;
@@ -45,6 +44,9 @@ const COVER_SHAPES: [&str; 4] = ["figure-8", "churn", "splits", "any"];
 
 /// Faults can leave a workload with no checked operation in one seed, but not in this many seeds.
 const IDLE_SEEDS: u64 = 6;
+
+/// The code paths that the simulation must take, by the names of their counters, one on a line.
+const SIMULATED_PATHS: &str = include_str!("../paths.txt");
 
 /// A campaign of this many full seeds must take all [`SIMULATED_PATHS`]. Fewer seeds could miss one by chance.
 const COVERING_SEEDS: u64 = 100;

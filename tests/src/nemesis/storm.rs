@@ -34,8 +34,11 @@ use crate::load::mixed::{self, MixedLoad, ORDERED};
 use crate::load::watchers::{WatcherMode, WatcherSpec, Watchers};
 use crate::load::workloads::Workloads;
 
-/// The goal for the time from the end of all faults, with all nodes running, until every shard accepts a write.
+/// The longest time from the end of all faults, with all nodes running, until every shard accepts a write.
 pub const RECOVERY_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The longest time from the kill of a leader until every shard accepts a write of the load's client.
+const FAILOVER_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The number of leaders that are killed, one at a time, after the schedule.
 const LEADER_KILLS: usize = 2;
@@ -211,6 +214,9 @@ impl Storm {
         campaign.count_violations(self.violations());
         ensure!(self.violations() == 0, "the checkers found violations:\n{self}");
         campaign.check_time("the recovery from a storm", self.served_after, kv_tier::limit(RECOVERY_TIME_MAX));
+        for kill in &self.leader_kills {
+            campaign.check_time("the recovery from a leader kill", kill.busy_client, kv_tier::limit(FAILOVER_TIME_MAX));
+        }
         ensure!(self.faults() > 0, "no fault was possible");
         for (property, judged) in &self.verdict.judged {
             ensure!(*judged > 0, "{property} judged nothing\n{self}");

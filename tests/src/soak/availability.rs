@@ -13,6 +13,11 @@ use serde_json::{Value, json};
 /// A second in which a request took longer counts as slow, whether or not it was served.
 const SLOW_LATENCY: Duration = Duration::from_secs(1);
 
+/// At most one request in this many may go unserved.
+const REQUESTS_PER_FAILURE_MIN: u64 = 10_000;
+/// At most one second in this many may go unserved.
+const SECONDS_PER_FAILURE_MIN: u64 = 1000;
+
 #[derive(Debug, Default)]
 pub(super) struct Availability {
     pub(super) requests: u64,
@@ -52,8 +57,28 @@ impl Availability {
         self.failed_seconds.insert(second)
     }
 
+    fn seconds(&self) -> u64 {
+        self.period.map_or(0, |(first, last)| last - first + 1)
+    }
+
+    /// Describes each limit on unserved requests or seconds that the protocol has exceeded.
+    pub(super) fn missed_limits(&self, protocol: &str) -> Vec<String> {
+        let counts = [
+            ("requests", self.failed, self.requests, REQUESTS_PER_FAILURE_MIN),
+            ("seconds", self.failed_seconds.len() as u64, self.seconds(), SECONDS_PER_FAILURE_MIN),
+        ];
+        let mut missed = Vec::new();
+        for (unit, failed, total, per_failure) in counts {
+            let allowed = total / per_failure;
+            if failed > allowed {
+                missed.push(format!("{protocol} did not serve {failed} of {total} {unit}; the limit is {allowed}"));
+            }
+        }
+        missed
+    }
+
     pub(super) fn summary(&self, protocol: &str) -> Value {
-        let seconds = self.period.map_or(0, |(first, last)| last - first + 1);
+        let seconds = self.seconds();
         json!({
             "kind": "soak-protocol",
             "name": protocol,
@@ -78,6 +103,24 @@ mod tests {
             availability.add(Completion { due, ended: due, timeout: SLOW_LATENCY, is_success: true });
         }
         assert_eq!(availability.summary("etcd")["seconds_served"], 3);
+    }
+
+    #[test]
+    fn one_request_in_ten_thousand_and_one_second_in_a_thousand_may_go_unserved() {
+        let mut availability = Availability::default();
+        for number in 0..10_000 {
+            let due = Duration::from_millis(100 * number);
+            availability.add(Completion { due, ended: due, timeout: SLOW_LATENCY, is_success: number > 0 });
+        }
+        assert_eq!(availability.missed_limits("etcd"), Vec::<String>::new());
+
+        let due = Duration::from_secs(1);
+        availability.add(Completion { due, ended: due, timeout: SLOW_LATENCY, is_success: false });
+        let expected = [
+            "etcd did not serve 2 of 10001 requests; the limit is 1",
+            "etcd did not serve 2 of 1000 seconds; the limit is 1",
+        ];
+        assert_eq!(availability.missed_limits("etcd"), expected);
     }
 
     #[test]

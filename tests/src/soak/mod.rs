@@ -47,6 +47,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
+/// A shorter soak has no limits on availability or growth: its kills are closer together, and its caches may not fill.
+const FULL_LENGTH: Duration = Duration::from_secs(2 * 60 * 60);
+
 /// Small caches and Raft logs fill during the warm-up. At their default sizes, slow filling would look like a leak.
 const SMALL_LIMITS: [&str; 4] =
     ["log_entries_kept = 500", "log_cache = \"16MiB\"", "data_cache = \"8MiB\"", "data_write_buffer = \"16MiB\""];
@@ -64,7 +67,8 @@ pub struct Soak {
     pub output: PathBuf,
 }
 
-/// Runs a soak. It fails on a violation or a failed step; the report compares its figures with the goals.
+/// Runs a soak. It fails on a violation or a failed step. At full length, it also fails on too many unserved requests
+/// or seconds, and on a resource that is not flat.
 pub async fn run(soak: &Soak) -> Result<()> {
     fs::create_dir_all(&soak.output)?;
     let mut csv = File::create(soak.output.join("samples.csv"))?;
@@ -97,6 +101,11 @@ pub async fn run(soak: &Soak) -> Result<()> {
     for checker in ["etcd_responses", "etcd_events", "etcd_expiries"] {
         let judged = summary.pointer(&format!("/judged/{checker}")).and_then(Value::as_u64);
         ensure!(judged > Some(0), "the soak judged no {checker}");
+    }
+    if soak.length >= FULL_LENGTH {
+        let mut missed = tally.missed_limits();
+        missed.extend(RESOURCES.iter().filter_map(|resource| resource.missed_limit(&monitor.samples)));
+        ensure!(missed.is_empty(), "the soak missed its limits:\n{}", missed.join("\n"));
     }
     Ok(())
 }

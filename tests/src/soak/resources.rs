@@ -104,6 +104,16 @@ impl Resource {
         trends.filter(|trend| trend.seconds * 2 >= run_seconds).collect()
     }
 
+    /// Describes why the resource does not count as flat, if it does not.
+    pub(super) fn missed_limit(&self, samples: &[Sample]) -> Option<String> {
+        let trends = self.trends(samples);
+        if trends.is_empty() {
+            return Some(format!("no series of {} is long enough to show a trend", self.name));
+        }
+        let Trend { node, early, late, .. } = trends.into_iter().find(|trend| !trend.is_flat)?;
+        Some(format!("{} of node {node} grew from {early} to {late}", self.name))
+    }
+
     fn trend(&self, series: &[Sample]) -> Option<Trend> {
         let amounts: Vec<u64> = series.iter().map(self.amount).collect();
         let quarter = amounts.len() / 4;
@@ -145,7 +155,11 @@ mod tests {
             disk_bytes: amount(minute) << 20,
         };
         let samples: Vec<Sample> = (0..120).map(sample).collect();
-        RESOURCES.map(|resource| resource.trends(&samples).first().map(|trend| trend.is_flat))
+        RESOURCES.map(|resource| {
+            let is_flat = resource.trends(&samples).first().map(|trend| trend.is_flat);
+            assert_eq!(resource.missed_limit(&samples).is_none(), is_flat == Some(true), "{}", resource.name);
+            is_flat
+        })
     }
 
     #[test]

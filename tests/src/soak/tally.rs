@@ -122,6 +122,11 @@ impl Tally {
     pub(super) fn availability(&self) -> Vec<Value> {
         self.protocols.lock().iter().map(|(protocol, availability)| availability.summary(protocol)).collect()
     }
+
+    /// Describes each limit on availability that a protocol has missed.
+    pub(super) fn missed_limits(&self) -> Vec<String> {
+        self.protocols.lock().iter().flat_map(|(protocol, availability)| availability.missed_limits(protocol)).collect()
+    }
 }
 
 impl fmt::Display for Tally {

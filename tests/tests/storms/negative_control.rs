@@ -1,7 +1,7 @@
 //! The negative control of the storms: the same workload and checkers must detect a faulty server.
 //!
-//! A proxy loses a write, serves a stale read or repeats a write, once in a thousand opportunities. The tests record
-//! how long detection takes.
+//! A proxy loses a write, serves a stale read or repeats a write, once in a thousand opportunities. The checkers must
+//! detect the fault within a minute.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,8 @@ use tokio::time::Instant;
 
 /// Long enough to indicate a hang, even on a slow machine.
 const INJECTION_TIMEOUT: Duration = Duration::from_secs(300);
+/// From the start of the load until the verdict.
+const DETECTION_TIME_MAX: Duration = Duration::from_secs(60);
 /// The proxy injects one fault per this many opportunities.
 const FAULT_PERIOD: usize = 1000;
 
@@ -48,11 +50,13 @@ async fn found(lie: Lie) -> Result<Vec<&'static str>> {
     .await?;
     let verdict = verdict::judge(&load.stop(&client).await?);
     println!("{lie:?}: {verdict}");
-    let (found, found_ms) = (u64::from(!verdict.violations.is_empty()), began.elapsed().as_millis() as u64);
+    let detection_time = began.elapsed();
+    let (found, found_ms) = (u64::from(!verdict.violations.is_empty()), detection_time.as_millis() as u64);
     runs::record(
         "negative-control",
         json!({"operations": verdict.figures.operations, "found": found, "found_ms": found_ms}),
     )?;
+    ensure!(detection_time <= kv_tier::limit(DETECTION_TIME_MAX), "the verdict took {detection_time:?}");
     cluster.finish().await?;
     Ok(verdict.violations.iter().map(|violation| violation.property).collect())
 }

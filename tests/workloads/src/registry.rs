@@ -30,9 +30,6 @@ use crate::context::{Context, Judgement};
 /// The share of the simulation's full seeds that run each workload.
 pub const SHARE: f64 = 0.3;
 
-/// The code paths that the simulation must take, by the names of their counters, one on a line.
-pub const SIMULATED_PATHS: &str = include_str!("../../../scripts/results/simulated_paths.txt");
-
 /// A node retries a call of its etcd port for less than this (`CALL_TIMEOUT` in kv-etcd's `shard`).
 const ETCD_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
