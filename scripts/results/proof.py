@@ -14,7 +14,7 @@ from markdown import replace_block
 from proof_page import page
 from proof_records import PARTS, Part, Plan, Record, Result
 from proof_store import Store, read_parts
-from proof_summary import README_OMISSIONS_MAX, summary
+from proof_summary import readme_summary
 
 RECORDS = "tests/proof"
 
@@ -27,7 +27,7 @@ def pages(root: Path) -> dict[Path, str]:
     readme = root / "README.md"
     return {
         root / "docs/results/tests.md": page(parts, stages),
-        readme: replace_block(readme.read_text(), "proof", summary(parts, README_OMISSIONS_MAX)),
+        readme: replace_block(readme.read_text(), "proof", readme_summary(parts)),
     }
 
 

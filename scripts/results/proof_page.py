@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from markdown import paragraph, significant, table
 from proof_records import PARTS, Outcome, Part, all_runs
 from proof_runs import STORMS, Run, Runs
-from proof_summary import missed_mutants, missed_times, summary, unexplained_stages, violations
+from proof_summary import known_causes, summary, unexplained_stages, violations
 from proof_words import counted, listed, percent, seconds
 
 MIB = 1 << 20
@@ -36,6 +36,7 @@ def page(parts: Sequence[Part], stages: Mapping[str, Sequence[str]]) -> str:
     runs = all_runs(parts)
     sections = {
         "Tests": tests(parts, stages),
+        "Failures": failures(parts),
         "Checked operations": operations(runs),
         "Simulation": simulation(runs.of_kind("simulation")),
         "Pressure": [
@@ -72,10 +73,11 @@ def result(part: Part) -> str:
         found.append(f"**broken guarantee**: {counted(count, 'violation')}")
     if unexplained := unexplained_stages(part):
         found.append(f"**unexplained failure** of {stage_names(unexplained)}")
-    if missed_times(part):
-        found.append("**missed time**")
-    if mutants := missed_mutants(part):
-        found.append(f"**missed {counted(len(mutants), 'planted bug')}**")
+    causes = known_causes(part)
+    if count := sum(not cause.fixed_in for cause in causes):
+        found.append(f"**{counted(count, 'open failure')}**")
+    if count := sum(bool(cause.fixed_in) for cause in causes):
+        found.append(counted(count, "fixed failure"))
     if not found:
         return "no failure, but incomplete" if part.outcome == Outcome.INCOMPLETE else part.outcome
     has_passed = part.outcome in (Outcome.PASSED, Outcome.INCOMPLETE)
@@ -107,6 +109,16 @@ def tests(parts: Sequence[Part], stages: Mapping[str, Sequence[str]]) -> list[st
     if shared := [f"`{part.name}`" for part in parts if part.shared_cpus]:
         text += f" Other work shared the CPUs with {listed(shared)}."
     return [paragraph(text), table(["test", "result", "date", "oldest commit", "left out"], rows.values())]
+
+
+def failures(parts: Sequence[Part]) -> list[str]:
+    rows = [
+        [f"`{part.name}`", cause.text, f"fixed in {cause.fixed_in}" if cause.fixed_in else "**open**"]
+        for part in parts
+        for cause in known_causes(part)
+    ]
+    text = "These failures have a known cause. The stage of a fixed failure has not passed since the fix."
+    return [text, table(["part", "cause", "state"], rows)] if rows else []
 
 
 def operations(runs: Runs) -> list[str]:

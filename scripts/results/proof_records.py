@@ -5,8 +5,9 @@ Resumption and the report both read a `Part`, so they cannot disagree. docs/test
 
 import json
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
+from functools import cached_property
 
 from proof_runs import Run, Runs
 
@@ -54,6 +55,16 @@ class Outcome(StrEnum):
 
 
 @dataclass(frozen=True)
+class Cause:
+    """Why one test of a stage failed, if the test did not record that itself. Added by hand."""
+
+    # A clause in the past tense.
+    text: str
+    # The commit that removed the cause. Empty while the failure is open.
+    fixed_in: str = ""
+
+
+@dataclass(frozen=True)
 class Record:
     """One attempt of one stage."""
 
@@ -70,6 +81,7 @@ class Record:
     skipped: list[str] = field(default_factory=list)
     shared_cpus: bool = False
     remark: str = ""
+    causes: list[Cause] = field(default_factory=list)
     runs: list[Run] = field(default_factory=list)
 
     @staticmethod
@@ -77,12 +89,13 @@ class Record:
         fields = json.loads(line)
         try:
             runs = [Run(dict(run)) for run in fields.get("runs", [])]
-            return Record(**{**fields, "result": Result(fields["result"]), "runs": runs})
+            causes = [Cause(**cause) for cause in fields.get("causes", [])]
+            return Record(**{**fields, "result": Result(fields["result"]), "causes": causes, "runs": runs})
         except (AttributeError, KeyError, TypeError) as error:
             raise ValueError(f"not a record of a stage: {error}") from error
 
     def line(self) -> str:
-        fields = {**vars(self), "runs": [run.fields for run in self.runs]}
+        fields = {**vars(self), "causes": list(map(asdict, self.causes)), "runs": [run.fields for run in self.runs]}
         return json.dumps({name: value for name, value in fields.items() if value}, separators=(",", ":")) + "\n"
 
     @property
@@ -94,6 +107,19 @@ class Record:
         """Whether this later attempt shows a fix. A pass with further skips may have skipped the failed check."""
         is_settled = self.result in (Result.PASSED, Result.REMOVED) and set(self.skipped) <= set(failure.skipped)
         return is_settled and self.stage == failure.stage and self.code != failure.code
+
+    def without_caught_mutants(self, later: Sequence["Record"]) -> "Record":
+        """The attempt without the misses of mutants that later attempts caught on changed code, however those ended."""
+        runs = (
+            run for record in later if record.stage == self.stage and record.code != self.code for run in record.runs
+        )
+        # A kept catch names the commit of the attempt that made it.
+        caught = {run.text("name") for run in runs if run.number("caught") and run.text("commit") != self.commit}
+        remaining = [run for run in self.runs if not (run.is_missed_mutant and run.text("name") in caught)]
+        if len(remaining) == len(self.runs):
+            return self
+        result = self.result if any(run.has_failed for run in remaining) else Result.INTERRUPTED
+        return replace(self, result=result, runs=remaining)
 
 
 @dataclass(frozen=True)
@@ -119,6 +145,11 @@ class Part:
     def title(self) -> str:
         return PARTS[self.name]
 
+    @cached_property
+    def attempts(self) -> list[Record]:
+        """The records without the misses of mutants that have been caught since."""
+        return [record.without_caught_mutants(self.records[index + 1 :]) for index, record in enumerate(self.records)]
+
     @property
     def latest(self) -> dict[str, Record]:
         """The last record of each stage that the part had at its last attempt."""
@@ -135,7 +166,7 @@ class Part:
         """The failures that stand: their stage has not passed on changed code since."""
         return [
             record
-            for index, record in enumerate(self.records)
+            for index, record in enumerate(self.attempts)
             if record.is_failure and not any(later.clears(record) for later in self.records[index + 1 :])
         ]
 
@@ -143,7 +174,7 @@ class Part:
     def failed_stages(self) -> list[str]:
         """The stages that failed, and have not passed since on any code."""
         ended = (Result.PASSED, Result.FAILED, Result.REMOVED)
-        verdicts = {record.stage: record.result for record in self.records if record.result in ended}
+        verdicts = {record.stage: record.result for record in self.attempts if record.result in ended}
         return [stage for stage, result in verdicts.items() if result == Result.FAILED]
 
     @property
@@ -220,7 +251,7 @@ class Part:
             # These decide whether the stage still counts as failed.
             return record.stage in with_failure and record.result in (Result.PASSED, Result.REMOVED)
 
-        return list(filter(matters, self.records))
+        return list(filter(matters, self.attempts))
 
 
 def all_runs(parts: Iterable[Part]) -> Runs:

@@ -1,18 +1,19 @@
 """The summary of the long tier, for readers who do not know the tests.
 
-It tells four things apart: a broken guarantee, a failure whose cause is not recorded, a missed time, and a check that
-did not run. It claims that no guarantee was broken only if every failure that stands has another recorded cause.
+It tells these apart: a broken guarantee, a failure whose cause is not recorded, an open failure with a known cause, a
+fixed failure, and a check that did not run. It claims that no guarantee was broken only if every failure that stands
+has another recorded cause.
 """
 
 from collections.abc import Sequence
+from operator import itemgetter
 
 from markdown import paragraph
-from proof_records import PARTS, Part, Record, Result, runs_of
+from proof_records import PARTS, Cause, Part, Record, Result, runs_of
 from proof_runs import STORMS, TIMED_STORMS, Runs
 from proof_words import counted, listed, seconds
 
-# The README counts any further checks that did not run, and the page names them.
-README_OMISSIONS_MAX = 3
+RESULTS = "docs/results/tests.md"
 
 
 def violations(part: Part) -> int:
@@ -24,9 +25,9 @@ def is_unexplained(failure: Record) -> bool:
     runs = Runs(failure.runs)
     if runs.total("violations"):
         return False
-    if runs.total("aborted"):
+    if runs.total("aborted") > len(failure.causes):
         return True
-    explained = len(runs.only(lambda run: run.has_failed))
+    explained = len(failure.causes) + len(runs.only(lambda run: run.has_failed and not run.number("aborted")))
     return failure.result == Result.FAILED and not 0 < failure.failed_tests <= explained
 
 
@@ -34,18 +35,23 @@ def unexplained_stages(part: Part) -> list[str]:
     return list(dict.fromkeys(failure.stage for failure in part.failures if is_unexplained(failure)))
 
 
-def missed_times(part: Part) -> list[str]:
-    """A clause for each event that was too slow, with its worst time."""
+def missed_times(part: Part) -> list[Cause]:
+    """Each event that was too slow, with its worst time."""
     misses = [miss for failure in part.failures for run in failure.runs for miss in run.missed_times]
-    worst = {miss["event"]: miss for miss in sorted(misses, key=lambda miss: int(miss["took_ms"]))}
-    return [
-        f"{event} took {seconds(miss['took_ms'], miss['limit_ms'])} instead of at most {miss['limit_ms'] / 1000:g} s"
-        for event, miss in worst.items()
-    ]
+    worst = {(miss["event"], miss.get("fixed_in", "")): miss for miss in sorted(misses, key=itemgetter("took_ms"))}
+    causes = []
+    for (event, fixed_in), miss in worst.items():
+        took = seconds(miss["took_ms"], miss["limit_ms"])
+        causes.append(Cause(f"{event} took {took} instead of at most {miss['limit_ms'] / 1000:g} s", fixed_in))
+    return causes
 
 
-def missed_mutants(part: Part) -> list[str]:
-    return sorted({run.text("name") for failure in part.failures for run in failure.runs if run.is_missed_mutant})
+def known_causes(part: Part) -> list[Cause]:
+    """The causes of the failures that stand, other than broken guarantees."""
+    runs = Runs(run for failure in part.failures for run in failure.runs)
+    mutants = [Cause(f"no test caught the planted bug `{run.text('name')}`") for run in runs if run.is_missed_mutant]
+    noted = [cause for failure in part.failures for cause in failure.causes]
+    return list(dict.fromkeys([*missed_times(part), *mutants, *noted]))
 
 
 def fault_tests(parts: Sequence[Part]) -> list[str]:
@@ -66,9 +72,6 @@ def fault_tests(parts: Sequence[Part]) -> list[str]:
 
 def verdict(parts: Sequence[Part]) -> list[str]:
     """The sentences on what ran, and on guarantees."""
-    dates = sorted({record.date for part in parts for record in part.latest.values() if record.date})
-    period = " to ".join(dict.fromkeys(dates[:1] + dates[-1:]))
-    subject = f"The latest long tests ({period}, on earlier commits)"
     tests = listed(fault_tests(parts))
     sentences = []
     if broken := [f"{counted(violations(part), 'violation')} in {part.title}" for part in parts if violations(part)]:
@@ -76,10 +79,22 @@ def verdict(parts: Sequence[Part]) -> list[str]:
     if unexplained := [part.title for part in parts if unexplained_stages(part)]:
         sentences.append(f"**A failure in {listed(unexplained)} is unexplained**, and may be a broken guarantee.")
     if not tests:
-        return [f"{subject} include no fault test.", *sentences]
+        return ["No fault test has a result.", *sentences]
     if sentences:
-        return [f"{subject} include {tests}.", *sentences]
-    return [f"{subject} found **no lost write and no consistency violation** in {tests}."]
+        return [f"Fault tests of earlier commits include {tests}.", *sentences]
+    return [f"Fault tests of earlier commits found **no lost write and no consistency violation** in {tests}."]
+
+
+def explained_failures(parts: Sequence[Part]) -> list[str]:
+    """The sentences on the open failures, and on those that are fixed."""
+    causes = [cause for part in parts for cause in known_causes(part)]
+    sentences = []
+    if unfixed := list(dict.fromkeys(cause.text for cause in causes if not cause.fixed_in)):
+        subject = "One failure is" if len(unfixed) == 1 else f"{len(unfixed)} failures are"
+        sentences.append(f"**{subject} open**: {'; '.join(unfixed)}.")
+    if fixed := dict.fromkeys(cause.text for cause in causes if cause.fixed_in):
+        sentences.append(f"Fixed, but not yet confirmed by a long run that passes: {'; '.join(fixed)}.")
+    return sentences
 
 
 def omissions(parts: Sequence[Part]) -> list[str]:
@@ -89,19 +104,20 @@ def omissions(parts: Sequence[Part]) -> list[str]:
     return missing + unfinished + sorted({check for part in parts for check in part.skipped})
 
 
-def summary(parts: Sequence[Part], omissions_max: int | None = None) -> str:
-    if not parts:
-        return "The long tests have no results."
+def findings(parts: Sequence[Part]) -> list[str]:
+    """The sentences that the README and the page share."""
     sentences = verdict(parts)
     if pause := runs_of(parts, "storms").of_kind(*TIMED_STORMS).most("leader_kill_ms"):
         sentences.append(f"After a leader was killed under load, writes took up to {seconds(pause)} to resume.")
-    if missed := [clause for part in parts for clause in missed_times(part)]:
-        subject = "One time limit was" if len(missed) == 1 else f"{len(missed)} time limits were"
-        sentences.append(f"**{subject} missed**: {'; '.join(missed)}.")
-    if mutants := sum(len(missed_mutants(part)) for part in parts):
-        sentences.append(f"The tests **missed {counted(mutants, 'planted bug')}**.")
-    if omitted := omissions(parts):
-        shown = omitted[:omissions_max]
-        more = [f"and {len(omitted) - len(shown)} more"] if shown != omitted else []
-        sentences.append(f"**Not run**: {'; '.join(shown + more)}.")
-    return paragraph(" ".join(sentences))
+    return sentences + explained_failures(parts)
+
+
+def summary(parts: Sequence[Part]) -> str:
+    """The page's first paragraph, which names the checks that did not run."""
+    not_run = [f"**Not run**: {'; '.join(omitted)}."] if (omitted := omissions(parts)) else []
+    return paragraph(" ".join(findings(parts) + not_run))
+
+
+def readme_summary(parts: Sequence[Part]) -> str:
+    details = "the dates, and the checks that did not run" if omissions(parts) else "the dates"
+    return paragraph(" ".join([*findings(parts), f"The [results]({RESULTS}) list {details}."]))

@@ -14,10 +14,10 @@ sys.path.insert(0, str(ROOT / "scripts/results"))
 from markdown import replace_block  # noqa: E402
 from proof import pages  # noqa: E402
 from proof_page import page  # noqa: E402
-from proof_records import PARTS, Part, Record, Result  # noqa: E402
+from proof_records import PARTS, Cause, Part, Record, Result  # noqa: E402
 from proof_runs import Run  # noqa: E402
 from proof_store import failed_tests, parse_run, read_parts  # noqa: E402
-from proof_summary import summary  # noqa: E402
+from proof_summary import readme_summary, summary  # noqa: E402
 from proof_words import seconds  # noqa: E402
 
 Fields = dict[str, Any]
@@ -74,6 +74,7 @@ class Files(unittest.TestCase):
 
     def test_a_record_is_read_as_it_was_written(self) -> None:
         written = record(CUTS, skipped=['a "check"; another'], shared_cpus=True, remark="on a busy machine")
+        written = replace(written, causes=[Cause("a test was wrong", "c2"), Cause("a port was taken")])
         self.assertEqual(self.read("disks.jsonl", written.line()), [Part("disks", [written])])
         self.assertEqual(self.read("README.md", "text"), [])
 
@@ -85,6 +86,7 @@ class Files(unittest.TestCase):
             ("disks.jsonl", line.replace("passed", "fine")),
             ("disks.jsonl", line.replace("machine", "predates")),
             ("disks.jsonl", '{"kind":"power-cut"}\n'),
+            ("disks.jsonl", line.replace('"stage"', '"causes":[{"text":"t","fixed":"c2"}],"stage"')),
             ("disks.jsonl", "[]\n"),
             ("disks.jsonl", line[:20]),
         ]:
@@ -102,14 +104,14 @@ class Files(unittest.TestCase):
             self.assertEqual(failed_tests(log), count, log)
 
     def test_the_readme_keeps_the_text_around_the_summary(self) -> None:
-        once = replace_block("a\n<!-- proof -->\nold\n<!-- /proof -->\nb", "proof", summary([]))
-        self.assertEqual(once, "a\n<!-- proof -->\nThe long tests have no results.\n<!-- /proof -->\nb")
-        self.assertEqual(replace_block(once, "proof", summary([])), once)
-        self.assertRaises(ValueError, replace_block, "no marks", "proof", summary([]))
+        once = replace_block("a\n<!-- proof -->\nold\n<!-- /proof -->\nb", "proof", "new")
+        self.assertEqual(once, "a\n<!-- proof -->\nnew\n<!-- /proof -->\nb")
+        self.assertEqual(replace_block(once, "proof", "new"), once)
+        self.assertRaises(ValueError, replace_block, "no marks", "proof", "new")
 
 
 class Findings(unittest.TestCase):
-    """A broken guarantee, an unexplained failure, a missed time and a check that did not run are told apart."""
+    """A broken guarantee, an unexplained, open or fixed failure, and a check that did not run are told apart."""
 
     def assert_reported(self, records: list[Record], sentence: str, cell: str, *, is_clear: bool) -> None:
         parts = (Part("storms", records), passed("disks", CUTS))
@@ -125,8 +127,8 @@ class Findings(unittest.TestCase):
 
     def test_a_missed_time_is_shown_with_its_worst_figure_and_its_limit(self) -> None:
         less_slow = {"missed_times": [{"event": "a put", "took_ms": 510, "limit_ms": 500}]}
-        sentence = "**One time limit was missed**: a put took 0.62 s instead of at most 0.5 s."
-        self.assert_reported([failure(SLOW_PUT, less_slow, failed=2)], sentence, "**missed time**", is_clear=True)
+        sentence = "**One failure is open**: a put took 0.62 s instead of at most 0.5 s."
+        self.assert_reported([failure(SLOW_PUT, less_slow, failed=2)], sentence, "**1 open failure**", is_clear=True)
 
     def test_rounding_does_not_hide_a_miss(self) -> None:
         self.assertEqual([seconds(took, 500) for took in (499, 500, 501)], ["0.499 s", "0.50 s", "0.501 s"])
@@ -139,12 +141,53 @@ class Findings(unittest.TestCase):
 
     def test_a_missed_time_explains_no_other_failure(self) -> None:
         for failed in (failure(SLOW_PUT, failed=2), failure(SLOW_PUT, failed=0), failure({**SLOW_PUT, "aborted": 1})):
-            cell = "**unexplained failure** of `a`; **missed time**"
+            cell = "**unexplained failure** of `a`; **1 open failure**"
             self.assert_reported([failed], UNEXPLAINED, cell, is_clear=False)
 
     def test_a_mutant_that_was_not_caught_breaks_no_guarantee(self) -> None:
         records = [failure({"kind": "mutants", "name": "one", "caught": 0})]
-        self.assert_reported(records, "**missed 1 planted bug**", "**missed 1 planted bug**", is_clear=True)
+        self.assert_reported(records, "no test caught the planted bug `one`.", "**1 open failure**", is_clear=True)
+
+    def test_a_mutant_that_is_caught_on_changed_code_clears_only_its_own_miss(self) -> None:
+        def mutant(name: str, caught: int, **fields: str) -> Fields:
+            return {"kind": "mutants", "name": name, "caught": caught, **fields}
+
+        one, two = mutant("one", 1), mutant("two", 1)
+        for code, runs, missed in [
+            ("second", [one], ["two"]),
+            ("second", [one, two], []),
+            ("first", [one, two], ["one", "two"]),
+            ("second", [mutant("one", 1, commit="c1"), two], ["one"]),
+        ]:
+            later = record(*runs, code=code, result=Result.INTERRUPTED)
+            part = Part("mutants", [failure(mutant("one", 0), mutant("two", 0)), later])
+            self.assertEqual(re.findall(r"planted bug `(\w+)`", summary_of(part)), missed)
+            self.assertEqual(part.outcome, "failed" if missed else "unfinished")
+            self.assertEqual(page_of(Part("mutants", part.compacted())), page_of(part))
+
+    def test_a_failure_with_a_known_cause_is_described_by_it_and_says_whether_it_is_fixed(self) -> None:
+        for fixed_in, sentence, cell, state in [
+            ("", "**One failure is open**: a test was wrong.", "**1 open failure**", "**open**"),
+            ("c2", "Fixed, but not yet confirmed by a long run that passes: a test", "1 fixed failure", "fixed in c2"),
+        ]:
+            for failed in (failure(), failure({"aborted": 1})):
+                records = [replace(failed, causes=[Cause("a test was wrong", fixed_in)])]
+                self.assert_reported(records, sentence, cell, is_clear=True)
+                self.assertIn(f"| `storms` | a test was wrong | {state} |", page_of(Part("storms", records)))
+
+    def test_a_fixed_time_is_open_if_it_is_missed_again(self) -> None:
+        fixed = failure({"missed_times": [{"event": "a put", "took_ms": 900, "limit_ms": 500, "fixed_in": "c2"}]})
+        self.assert_reported([fixed], "passes: a put took 0.90 s", "1 fixed failure", is_clear=True)
+        cell = "**1 open failure**; 1 fixed failure"
+        self.assert_reported([fixed, failure(SLOW_PUT)], "open**: a put took 0.62 s", cell, is_clear=True)
+
+    def test_a_cause_explains_one_test_and_hides_no_violation(self) -> None:
+        causes = [Cause("a test was wrong", "c2")]
+        for failed in (failure(failed=2), failure({"aborted": 1}, failed=2), failure({"aborted": 1}, {"aborted": 1})):
+            cell = "**unexplained failure** of `a`; 1 fixed failure"
+            self.assert_reported([replace(failed, causes=causes)], UNEXPLAINED, cell, is_clear=False)
+        cell = "**broken guarantee**: 1 violation; 1 fixed failure"
+        self.assert_reported([replace(failure({"violations": 1}), causes=causes)], "was broken", cell, is_clear=False)
 
     def test_a_check_that_did_not_run_is_no_failure(self) -> None:
         for result in (Result.PASSED, Result.UNAVAILABLE):
@@ -156,11 +199,12 @@ class Findings(unittest.TestCase):
         self.assert_reported(records, "; some of the fault storms.", "unfinished", is_clear=True)
         self.assertIn("| not finished: `b` |", page_of(Part("storms", records)))
 
-    def test_parts_without_a_result_are_named_and_the_readme_counts_the_rest(self) -> None:
+    def test_parts_without_a_result_are_named_and_the_readme_points_to_them(self) -> None:
         parts = [passed("disks", CUTS)]
         self.assertIn("**Not run**: the unit and cluster tests; the fault storms; ", summary_of(*parts))
         self.assertIn("; fuzzing; line coverage; the leak check; the soak test.", summary_of(*parts))
-        self.assertTrue(unwrapped(summary(parts, 2)).endswith("; the fault storms; and 10 more."))
+        self.assertTrue(unwrapped(readme_summary(parts)).endswith("the dates, and the checks that did not run."))
+        self.assertTrue(unwrapped(readme_summary([passed(name) for name in PARTS])).endswith("list the dates."))
         self.assertIn("| fuzzing (`fuzz`) | not run |", page_of(*parts))
 
     def test_a_repeated_stage_keeps_its_violations_and_counts_nothing_twice(self) -> None:
@@ -218,7 +262,7 @@ class Figures(unittest.TestCase):
         self.assertNotIn("| 70 |", page_of(storms))
         self.assertIn("| storms at full load | 1 | 0.0 | 2 | 30 | |", page_of(storms))
 
-    def test_the_summary_gives_dates_sizes_and_the_longest_pause_after_a_leader_kill(self) -> None:
+    def test_the_summary_gives_sizes_and_the_longest_pause_after_a_leader_kill(self) -> None:
         soak = {"kind": "soak", "seconds": 120, "faults": {"kill": 1}}
         text = summary_of(
             passed("storms", {"kind": "cluster", "leader_kill_ms": 3333}, {"kind": "cluster", "leader_kill_ms": 900}),
@@ -228,14 +272,14 @@ class Figures(unittest.TestCase):
         )
         self.assertEqual(
             text.partition(" **Not run**")[0],
-            f"The latest long tests (2026-01-01 to 2026-01-02, on earlier commits) found **{ALL_CLEAR}** in 2 storms, "
+            f"Fault tests of earlier commits found **{ALL_CLEAR}** in 2 storms, "
             "6 disk faults, 20 power cuts, 1 simulated run and 2 minutes of load with node kills on shared CPUs. "
             "After a leader was killed under load, writes took up to 3.3 s to resume.",
         )
         self.assertNotIn("missed", text)
 
     def test_the_summary_claims_nothing_without_fault_tests(self) -> None:
-        self.assertIn("(2026-01-02, on earlier commits) include no fault test.", summary_of(passed("cluster")))
+        self.assertIn("No fault test has a result. **Not run**", summary_of(passed("cluster")))
 
     def test_a_part_is_shown_with_its_oldest_commit(self) -> None:
         part = Part("fuzz", [record(), record(stage="b", commit="c2", committed="2025-12-01T10:00:00+00:00")])
