@@ -17,7 +17,7 @@ from bench_derived import with_derived_rows
 from bench_goals import goal_table
 from bench_results import Runs, parse
 from bench_sections import SECTIONS, section
-from bench_summary import build, headline, main_runs
+from bench_summary import build, headline, limits, main_runs
 from markdown import replace_block
 
 # Relative to the docs directory.
@@ -33,7 +33,7 @@ def blocks(runs: Runs) -> dict[str, dict[str, str | None]]:
     shared = {run.benchmark for run in main_runs(runs)}
     sections = {name: section(runs[name], name not in shared) if name in runs else None for name in SECTIONS}
     return {
-        "../README.md": {"headline": headline(runs)},
+        "../README.md": {"headline": headline(runs), "limits": limits(runs)},
         "internals/benchmarking.md": {"goals": goal_table(runs)},
         "results/benchmarks.md": {
             "build": build(runs),

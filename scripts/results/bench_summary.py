@@ -1,4 +1,4 @@
-"""The texts that span several benchmarks: the README's headline, and the build that most results share."""
+"""The texts that span several benchmarks: the README's headline and limits, and the build that most results share."""
 
 from collections import Counter
 from dataclasses import replace
@@ -11,23 +11,30 @@ from markdown import paragraph, significant, table
 
 RESULTS = "docs/results/benchmarks.md"
 
-# Each row's title and figure, its baseline's system, and that system's title if the run does not name it.
+# Each row's title and figure, and its baseline's system.
 HEADLINE = [
-    ("Durable puts", Source("etcd", "put-256", REQUESTS), "etcd", ""),
-    ("Linearizable gets", Source("etcd", "get-256", REQUESTS), "etcd", ""),
-    ("Durable puts, separate clients", Source("separate-clients", "put-separate", REQUESTS), "etcd", ""),
-    ("Median latency of a put, 1 client", Source("etcd", "put-1", "p50"), "etcd", ""),
-    ("Pause after `kill -9` of the leader, 1 client", Source("failover", "killed", "pause of writes"), "etcd", ""),
-    ("Kubernetes updates, etcd API, {clients} clients", Source("etcd-requests", "update", "throughput"), BASELINE, ""),
-    ("Redis SET", Source("redis", "set-256", REQUESTS), "redis", ""),
-    ("Redis ZADD", Source("redis", "zadd-256", REQUESTS), "redis", ""),
-    ("Puts on 256 shards", Source("shards", "put-256", REQUESTS, "3 nodes, 256 shards"), "3 nodes, 1 shard", "1 shard"),
-    ("Contended payments with `add`, 64 clients", Source("payments", "64", REQUESTS, "add"), "postgres pooled", ""),
+    ("Durable puts, separate clients", Source("separate-clients", "put-separate", REQUESTS), "etcd"),
+    ("Durable puts", Source("etcd", "put-256", REQUESTS), "etcd"),
+    ("Linearizable gets", Source("etcd", "get-256", REQUESTS), "etcd"),
+    ("Median latency of a put, 1 client", Source("etcd", "put-1", "p50"), "etcd"),
+    ("Pause after `kill -9` of the leader, 1 client", Source("failover", "killed", "pause of writes"), "etcd"),
+    ("Kubernetes updates, etcd API, {clients} clients", Source("etcd-requests", "update", "throughput"), BASELINE),
+    ("Redis SET", Source("redis", "set-256", REQUESTS), "redis"),
+    ("Redis ZADD", Source("redis", "zadd-256", REQUESTS), "redis"),
+    ("Contended payments with `add`, 64 clients", Source("payments", "64", REQUESTS, "add"), "postgres pooled"),
+]
+
+# The limits that compare kv with itself: a sentence for two figures, the first figure, and the system of the second.
+LIMITS = [
     (
-        "Contended transactions, 8 shards, 64 clients",
+        "Contended transactions are slow: 64 clients on 8 shards commit {}, against {} for plain puts.",
         Source("transactions", "64", REQUESTS, "payment between two of ten accounts"),
         "put of one key",
-        "plain puts",
+    ),
+    (
+        "More shards cost more CPU per request: puts reach {} on 256 shards, and {} on one.",
+        Source("shards", "put-256", REQUESTS, "3 nodes, 256 shards"),
+        "3 nodes, 1 shard",
     ),
 ]
 
@@ -70,16 +77,18 @@ def build(runs: Runs) -> str | None:
 def headline(runs: Runs) -> str | None:
     """The README's table, its conditions, and the largest sizes."""
     lines, quoted = [], []
-    for title, source, system, system_title in HEADLINE:
+    for title, source, system in HEADLINE:
         row, baseline = source.row(runs), replace(source, system=system).rounds(runs)
-        if row is None or (value := ratio(row.rounds, baseline)) is None:
+        if row is None or not (value := ratio(row.rounds, baseline)):
             continue
         run = runs[source.benchmark]
         quoted.append(run)
         label = title.format_map({name: exact(value) for name, value in run.parameters.items()})
-        against = system_title or ("one " if system == "redis" else "") + run.names.get(system, system)
+        against = ("one " if system == "redis" else "") + run.names.get(system, system)
         figures = [quantity(row, median(rounds), 2) for rounds in (row.rounds, baseline)]
-        lines.append([label, figures[0], against, figures[1], significant(value, 2)])
+        lines.append(
+            [label, figures[0], against, figures[1], _speedup(value if row.unit.endswith("/s") else 1 / value)]
+        )
     if not lines:
         return None
     counts = sorted({run.round_count for run in quoted})
@@ -95,12 +104,26 @@ def headline(runs: Runs) -> str | None:
     if any(sum(run.figures(FAILED)) for run in quoted):
         conditions += " **Some operations failed.**"
     pipelining = (
-        "**The large lead over etcd comes from pipelining:** the 256 clients share one client object, which packs "
-        "their requests into shared messages. Separate clients have a connection each."
+        "Separate clients have a connection each, as in most applications. **The larger lead over etcd comes from "
+        "pipelining:** the 256 clients share one client object, which packs their requests into shared messages."
     )
-    parts = [table(["", "kv", "baseline", "its figure", "ratio"], lines, right={1, 3, 4}), paragraph(conditions)]
+    parts = [table(["", "kv", "baseline", "its figure", "kv is"], lines, right={1, 3, 4}), paragraph(conditions)]
     notes = [pipelining, _largest_size(runs)]
     return "\n\n".join([*parts, paragraph(" ".join(filter(None, notes)))])
+
+
+def _speedup(factor: float) -> str:
+    return f"{significant(max(factor, 1 / factor), 2)} \N{MULTIPLICATION SIGN} {'faster' if factor >= 1 else 'slower'}"
+
+
+def limits(runs: Runs) -> str:
+    """The items of the README's list of limits that quote figures."""
+    items = []
+    for sentence, source, system in LIMITS:
+        row, baseline = source.row(runs), replace(source, system=system).rounds(runs)
+        if row and baseline:
+            items.append("- " + sentence.format(*(quantity(row, median(each), 2) for each in (row.rounds, baseline))))
+    return "\n".join(items)
 
 
 def _largest_size(runs: Runs) -> str:

@@ -20,12 +20,13 @@ from bench_derived import WHOLE_RUN, with_derived_rows
 from bench_goals import GOALS, Goal, Verdict, goal_table, judge, versus
 from bench_results import Conditions, Machine, Row, Run, Runs, Source
 from bench_sections import SECTIONS, section
-from bench_summary import HEADLINE, build, headline
+from bench_summary import HEADLINE, LIMITS, build, headline, limits
 from bench_tables import Table, caption, number, render, verdict
 from markdown import replace_block, significant
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
+TIMES = "\N{MULTIPLICATION SIGN}"
 
 
 def saved() -> Runs:
@@ -72,8 +73,9 @@ class Pages(unittest.TestCase):
                 self.assertTrue(render(run, table), f"{name}: {table}")
         for goal in GOALS:
             self.assertEqual(judge(goal, runs).is_met is None, goal.source.benchmark not in runs, goal.title)
-        measured = [title for title, source, _, _ in HEADLINE if source.benchmark in runs]
+        measured = [title for title, source, _ in HEADLINE if source.benchmark in runs]
         self.assertEqual((headline(runs) or "").count("\n| "), len(measured))
+        self.assertEqual(len(limits(runs).splitlines()), sum(source.benchmark in runs for _, source, _ in LIMITS))
 
     def test_only_the_named_block_is_replaced(self) -> None:
         page = "a\n<!-- x: written by b -->\nold\n<!-- /x -->\n<!-- y -->\nkept\n<!-- /y -->\n"
@@ -178,14 +180,23 @@ class Tables(unittest.TestCase):
             return Run(name, [row(system, rate, load="put-256", measure="requests") for system, rate in rates.items()])
 
         runs = {"etcd": puts("etcd", {"kv": 30_000, "etcd": 5000})}
-        self.assertNotIn("256 shards", headline(runs) or "")
+        self.assertEqual(limits(runs), "")
         runs["shards"] = puts("shards", {"3 nodes, 1 shard": 60_000, "3 nodes, 256 shards": 45_000})
-        text = headline(runs) or ""
-        self.assertIn("| Durable puts | 30,000/s | etcd | 5,000/s | 6.0 |", text)
-        self.assertIn("| Puts on 256 shards | 45,000/s | 1 shard | 60,000/s | 0.75 |", text)
+        self.assertIn(f"| Durable puts | 30,000/s | etcd | 5,000/s | 6.0 {TIMES} faster |", headline(runs) or "")
+        self.assertIn("45,000/s on 256 shards, and 60,000/s on one", limits(runs))
 
-    def test_the_headline_has_a_row_for_separate_clients(self) -> None:
-        self.assertRegex(headline(saved()) or "", r"\| Durable puts, separate clients \| [\d,]+/s \| etcd")
+    def test_a_higher_rate_and_a_lower_time_are_faster(self) -> None:
+        for load, measure, unit, figure, words in [
+            ("put-256", "requests", "/s", 20, "2.0 {} faster"),
+            ("put-256", "requests", "/s", 4, "2.5 {} slower"),
+            ("put-1", "p50", "ms", 20, "2.0 {} slower"),
+            ("put-1", "p50", "ms", 4, "2.5 {} faster"),
+        ]:
+            rows = [Row(load, measure, unit, "kv", [figure]), Row(load, measure, unit, "etcd", [10])]
+            self.assertIn(f"| {words.format(TIMES)} |", headline({"etcd": Run("etcd", rows)}) or "")
+
+    def test_the_headline_leads_with_separate_clients(self) -> None:
+        self.assertRegex(headline(saved()) or "", r"--:\|\n\| Durable puts, separate clients \| [\d,]+/s \| etcd")
 
     def test_a_comparison_renders_without_its_other_systems(self) -> None:
         runs = saved()
