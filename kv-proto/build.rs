@@ -56,6 +56,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".kv.v1.EtcdResponse.reply")
         .boxed(".kv.v1.ParticipateRequest.kept")
         .boxed(".kv.v1.ParticipateRequest.pin")
+        .boxed(".kv.v1.ScanResponse.covered")
         .boxed(".kv.v1.TakeSnapshotRequest.pin")
         .boxed(".kv.v1.RequestHeader.lease_caller")
         .boxed(".kv.v1.RequestHeader.trace");

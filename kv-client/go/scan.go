@@ -213,7 +213,12 @@ func (s *scan) page(ctx context.Context) ([]*pb.KeyValue, error) {
 	for len(entries) > 0 && s.layout.Encode(string(entries[0].GetKey())) < s.left.Start {
 		entries = entries[1:]
 	}
-	switch end := route.Range.End; {
+	// Older nodes do not state the covered range.
+	end := route.Range.End
+	if covered := reply.GetScan().GetCovered(); covered != nil {
+		end = string(covered.GetEnd())
+	}
+	switch {
 	case len(reply.GetScan().GetCursor()) > 0:
 		s.cursor = reply.GetScan().GetCursor()
 	case end != "" && s.left.Contains(end):
@@ -229,6 +234,9 @@ func (s *scan) message(header *pb.RequestHeader) *pb.PipelineCall {
 	request := &pb.ScanRequest{Header: header, Cursor: s.cursor, KeysOnly: s.keysOnly, Read: s.mode.message()}
 	request.Pattern, request.Reverse, request.CountOnly = []byte(s.pattern), s.reverse, s.countOnly
 	request.PageSize = int32(min(s.pageSize, s.limit))
+	if !s.reverse && !s.countOnly {
+		request.RouteKey = []byte(s.left.Start)
+	}
 	if s.of.form == formPrefix {
 		request.Prefix = []byte(s.of.first)
 	} else {

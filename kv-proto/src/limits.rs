@@ -131,6 +131,6 @@ const _: () = assert!(BATCH_BYTES_MAX + (1 << 20) < MESSAGE_BYTES_MAX, "a messag
 const _: () = assert!(ANSWER_BYTES_MAX < CLIENT_BYTES_MAX);
 const _: () = assert!(KEY_BYTES_MAX + VALUE_BYTES_MAX <= BATCH_GET_BYTES_MAX, "each entry can be read by itself");
 const _: () = assert!(
-    PAGE_BYTES_MAX + VALUE_BYTES_MAX + PAGE_ENTRIES_MAX * ENTRY_OVERHEAD_BYTES + 4 * KEY_BYTES_MAX <= ANSWER_BYTES_MAX,
-    "a page may overshoot by one entry, and has a cursor"
+    PAGE_BYTES_MAX + VALUE_BYTES_MAX + PAGE_ENTRIES_MAX * ENTRY_OVERHEAD_BYTES + 6 * KEY_BYTES_MAX <= ANSWER_BYTES_MAX,
+    "a page may overshoot by one entry, and has a cursor and a range"
 );

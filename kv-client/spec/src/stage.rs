@@ -107,7 +107,7 @@ impl Stage {
             "restart" => self.fake()?.restart(subject()?),
             "reverse" => self.fake()?.with(|inner| inner.reverse = true),
             "older" => self.fake()?.with(|inner| inner.store.is_older_build = true),
-            "split" => self.split(words.at(1)?.parse()?)?,
+            "split" => self.split(words.at(1)?.parse()?, words.option("epoch") == Some("same"))?,
             other => bail!("{other:?} is no command"),
         }
         Ok(json!({}))
@@ -117,11 +117,17 @@ impl Stage {
         self.fake.as_mut().context("begin with nodes")
     }
 
-    fn split(&mut self, slot: u16) -> Result<()> {
+    fn split(&mut self, slot: u16, keeps_epoch: bool) -> Result<()> {
         let at = keys::encode_at(KEYSPACE, Some(Slot::new(slot).context("no such slot")?), b"");
         let fake = self.fake()?;
         let shard = fake.with(|inner| Some(inner.shards.iter().find(|shard| shard.range.contains(&at))?.id));
-        fake.split(shard.context("no shard holds the slot")?, at);
+        let parent = shard.context("no shard holds the slot")?;
+        fake.split(parent, at);
+        if keeps_epoch {
+            fake.with(|inner| {
+                inner.shards.iter_mut().filter(|shard| shard.id == parent).for_each(|shard| shard.epoch -= 1)
+            });
+        }
         Ok(())
     }
 

@@ -368,6 +368,7 @@ impl Scan {
             reverse: self.reverse,
             count_only: false,
             page_bytes: self.page_bytes,
+            route_key: None,
         }
     }
 
@@ -403,7 +404,8 @@ impl Scan {
         }
         let scope = &self.scope;
         let deadline = scope.deadline(self.timeout);
-        let request = self.request(resume_at.resume.clone());
+        let route_key = Some(resume_at.position.clone());
+        let request = pb::ScanRequest { route_key, ..self.request(resume_at.resume.clone()) };
         let answer = self.send(request, Target::Position(&resume_at.position), deadline).await?;
         let response = super::response!(answer.response, Scan)?;
         let mut entries = response.entries;
@@ -414,8 +416,8 @@ impl Scan {
         let next = if is_over {
             None
         } else if response.cursor.is_empty() {
-            // This shard is done; the part may go on in the next one if the shard was split.
-            let end = answer.route.range().end().clone();
+            // The part continues in the next shard after a split. Older nodes do not state the covered range.
+            let end = response.covered.map_or_else(|| answer.route.range().end().clone(), |covered| covered.end);
             let more = !end.is_empty() && part.contains(&end);
             more.then_some(ScanPosition { position: end, resume: resume_at.resume })
         } else {

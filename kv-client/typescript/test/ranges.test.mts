@@ -42,6 +42,7 @@ test("options that an older node ignores give no wrong result", async (t) => {
         cursor: NO_BYTES,
         reverse: false,
         examined: 0,
+        covered: undefined,
     };
     const { node, kv } = await scripted(t, { $case: "scan", value }, { $case: "scan", value });
     node.isOld = true;

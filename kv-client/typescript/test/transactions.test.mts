@@ -54,7 +54,17 @@ test("a key that comes into a range between two scans of it has the function run
     node.answer = ({ $case }) => {
         if ($case === "scan") {
             const entries = ++scans === 1 ? [] : [stored("seat:1", 5n)];
-            return { $case, value: { header: undefined, entries, cursor: NO_BYTES, reverse: false, examined: 0 } };
+            return {
+                $case,
+                value: {
+                    header: undefined,
+                    entries,
+                    cursor: NO_BYTES,
+                    reverse: false,
+                    examined: 0,
+                    covered: undefined,
+                },
+            };
         }
         // All conditions hold: the key is there, as the second scan has found it.
         const value = {
@@ -100,6 +110,7 @@ test("whoever aborts its wait for a lock takes its claim back", async (t) => {
                     cursor: NO_BYTES,
                     reverse: false,
                     examined: 0,
+                    covered: undefined,
                 },
             };
         }

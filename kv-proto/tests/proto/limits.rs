@@ -50,13 +50,15 @@ fn the_largest_page_fits_the_message_limit_of_clients() {
     for mut entries in [small, large] {
         // A page that is not yet full accepts one more entry of any size.
         entries.push(entry(KEY_BYTES_MAX, VALUE_BYTES_MAX));
+        let bound = Bytes::from(vec![3; 2 * KEY_BYTES_MAX]);
         let page = pb::ScanResponse {
             entries,
-            cursor: Bytes::from(vec![3; 2 * KEY_BYTES_MAX]),
+            cursor: bound.clone(),
             header: header(),
             count: None,
             reverse: true,
             examined: u32::MAX,
+            covered: Some(Box::new(pb::ScannedRange { start: bound.clone(), end: bound })),
         };
         assert!(alone(pb::pipeline_reply::Response::Scan(page)) <= ANSWER_BYTES_MAX);
     }

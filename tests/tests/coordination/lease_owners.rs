@@ -16,7 +16,9 @@ use kv_client::latest::access::{
 use kv_client::{Client, Keyspace};
 use kv_proto::ids::LeaseId;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
-use kv_tests::clients::kvctl;
+use kv_proto::pb::v1::kv_service_client::KvServiceClient;
+use kv_proto::pb::v1::{RequestHeader, ScanRequest};
+use kv_tests::clients::{kvctl, raw};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
@@ -275,5 +277,24 @@ async fn counts_and_reverse_scans_of_leases_include_only_those_of_the_caller() -
     ensure!(leases().count().await? == 6);
     let found: Vec<_> = leases().reverse().stream().try_collect().await?;
     ensure!(found.iter().map(|entry| &entry.key).eq(own.iter().rev()), "{found:?}");
+
+    // The range of a page must not name the next lease, which may be another user's.
+    let request = CreateKeyRequest { user: "web".into(), ..Default::default() };
+    let key = cluster.client().await?.admin().latest().create_key(request).await?.key;
+    let tls = cluster.secured().context("a secure cluster")?.anonymous_connector()?;
+    let mut kv = KvServiceClient::new(raw::tls_channel(&cluster.node(1).address(), &tls).await?);
+    let header = raw::header().map(|header| RequestHeader { keyspace: KEYSPACE.into(), ..header });
+    let mut scan = ScanRequest { header, prefix: "lease:".into(), page_size: 1, ..Default::default() };
+    loop {
+        let mut request = tonic::Request::new(scan.clone());
+        request.metadata_mut().insert("authorization", format!("Bearer {key}").parse()?);
+        let page = kv.scan(request).await?.into_inner();
+        if page.cursor.is_empty() {
+            break;
+        }
+        let (entry, covered) = page.entries.first().zip(page.covered.as_ref()).context("a page without a range")?;
+        ensure!(covered.end.ends_with(&[&entry.key[..], b"\0"].concat()), "{page:?}");
+        scan.cursor = page.cursor;
+    }
     cluster.finish().await
 }

@@ -3367,6 +3367,7 @@ type ScanRequest struct {
 	Reverse       bool                   `protobuf:"varint,10,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	CountOnly     bool                   `protobuf:"varint,11,opt,name=count_only,json=countOnly,proto3" json:"count_only,omitempty"`
 	PageBytes     *uint32                `protobuf:"varint,12,opt,name=page_bytes,json=pageBytes,proto3,oneof" json:"page_bytes,omitempty"`
+	RouteKey      []byte                 `protobuf:"bytes,13,opt,name=route_key,json=routeKey,proto3,oneof" json:"route_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3483,6 +3484,13 @@ func (x *ScanRequest) GetPageBytes() uint32 {
 		return *x.PageBytes
 	}
 	return 0
+}
+
+func (x *ScanRequest) GetRouteKey() []byte {
+	if x != nil {
+		return x.RouteKey
+	}
+	return nil
 }
 
 type ParticipateRequest struct {
@@ -4541,6 +4549,7 @@ type ScanResponse struct {
 	Count         *uint64                `protobuf:"varint,4,opt,name=count,proto3,oneof" json:"count,omitempty"`
 	Reverse       bool                   `protobuf:"varint,5,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	Examined      uint32                 `protobuf:"varint,6,opt,name=examined,proto3" json:"examined,omitempty"`
+	Covered       *ScannedRange          `protobuf:"bytes,7,opt,name=covered,proto3" json:"covered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4615,6 +4624,13 @@ func (x *ScanResponse) GetExamined() uint32 {
 		return x.Examined
 	}
 	return 0
+}
+
+func (x *ScanResponse) GetCovered() *ScannedRange {
+	if x != nil {
+		return x.Covered
+	}
+	return nil
 }
 
 type ParticipateResponse struct {
@@ -6791,6 +6807,58 @@ func (x *BoundViolation) GetCurrent() int64 {
 	return 0
 }
 
+type ScannedRange struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Start         []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScannedRange) Reset() {
+	*x = ScannedRange{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScannedRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScannedRange) ProtoMessage() {}
+
+func (x *ScannedRange) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScannedRange.ProtoReflect.Descriptor instead.
+func (*ScannedRange) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{79}
+}
+
+func (x *ScannedRange) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *ScannedRange) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
 type RefusedAdd struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Position      uint32                 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
@@ -6801,7 +6869,7 @@ type RefusedAdd struct {
 
 func (x *RefusedAdd) Reset() {
 	*x = RefusedAdd{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6813,7 +6881,7 @@ func (x *RefusedAdd) String() string {
 func (*RefusedAdd) ProtoMessage() {}
 
 func (x *RefusedAdd) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6826,7 +6894,7 @@ func (x *RefusedAdd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedAdd.ProtoReflect.Descriptor instead.
 func (*RefusedAdd) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{79}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *RefusedAdd) GetPosition() uint32 {
@@ -6852,7 +6920,7 @@ type EtcdReply struct {
 
 func (x *EtcdReply) Reset() {
 	*x = EtcdReply{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6864,7 +6932,7 @@ func (x *EtcdReply) String() string {
 func (*EtcdReply) ProtoMessage() {}
 
 func (x *EtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6877,7 +6945,7 @@ func (x *EtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdReply.ProtoReflect.Descriptor instead.
 func (*EtcdReply) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{80}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *EtcdReply) GetUnused() []*EtcdReply {
@@ -6899,7 +6967,7 @@ type PutOperation struct {
 
 func (x *PutOperation) Reset() {
 	*x = PutOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6911,7 +6979,7 @@ func (x *PutOperation) String() string {
 func (*PutOperation) ProtoMessage() {}
 
 func (x *PutOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6924,7 +6992,7 @@ func (x *PutOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOperation.ProtoReflect.Descriptor instead.
 func (*PutOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{81}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *PutOperation) GetKey() []byte {
@@ -6964,7 +7032,7 @@ type DeleteOperation struct {
 
 func (x *DeleteOperation) Reset() {
 	*x = DeleteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6976,7 +7044,7 @@ func (x *DeleteOperation) String() string {
 func (*DeleteOperation) ProtoMessage() {}
 
 func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6989,7 +7057,7 @@ func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOperation.ProtoReflect.Descriptor instead.
 func (*DeleteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{82}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *DeleteOperation) GetKey() []byte {
@@ -7009,7 +7077,7 @@ type ExpireOperation struct {
 
 func (x *ExpireOperation) Reset() {
 	*x = ExpireOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7021,7 +7089,7 @@ func (x *ExpireOperation) String() string {
 func (*ExpireOperation) ProtoMessage() {}
 
 func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7034,7 +7102,7 @@ func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOperation.ProtoReflect.Descriptor instead.
 func (*ExpireOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{83}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ExpireOperation) GetKey() []byte {
@@ -7065,7 +7133,7 @@ type AddOperation struct {
 
 func (x *AddOperation) Reset() {
 	*x = AddOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7077,7 +7145,7 @@ func (x *AddOperation) String() string {
 func (*AddOperation) ProtoMessage() {}
 
 func (x *AddOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7090,7 +7158,7 @@ func (x *AddOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddOperation.ProtoReflect.Descriptor instead.
 func (*AddOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{84}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *AddOperation) GetKey() []byte {
@@ -7145,7 +7213,7 @@ type EtcdVersion struct {
 
 func (x *EtcdVersion) Reset() {
 	*x = EtcdVersion{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[85]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7157,7 +7225,7 @@ func (x *EtcdVersion) String() string {
 func (*EtcdVersion) ProtoMessage() {}
 
 func (x *EtcdVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[85]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7170,7 +7238,7 @@ func (x *EtcdVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdVersion.ProtoReflect.Descriptor instead.
 func (*EtcdVersion) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{85}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *EtcdVersion) GetCreateRevision() int64 {
@@ -7431,7 +7499,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"conditions\x12C\n" +
 	"\n" +
 	"operations\x18\x03 \x03(\v2#.example.kv.internal.WriteOperationR\n" +
-	"operations\"\x97\x03\n" +
+	"operations\"\xc7\x03\n" +
 	"\vScanRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -7447,8 +7515,11 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\n" +
 	"count_only\x18\v \x01(\bR\tcountOnly\x12\"\n" +
 	"\n" +
-	"page_bytes\x18\f \x01(\rH\x00R\tpageBytes\x88\x01\x01B\r\n" +
-	"\v_page_bytes\"\xa9\x06\n" +
+	"page_bytes\x18\f \x01(\rH\x00R\tpageBytes\x88\x01\x01\x12 \n" +
+	"\troute_key\x18\r \x01(\fH\x01R\brouteKey\x88\x01\x01B\r\n" +
+	"\v_page_bytesB\f\n" +
+	"\n" +
+	"_route_key\"\xa9\x06\n" +
 	"\x12ParticipateRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x128\n" +
 	"\x04step\x18\x02 \x01(\x0e2$.example.kv.internal.TransactionStepR\x04step\x12\"\n" +
@@ -7539,14 +7610,15 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\acurrent\x18\x05 \x01(\v2\x1d.example.kv.internal.KeyValueR\acurrent\x12\x18\n" +
 	"\adeleted\x18\x06 \x01(\rR\adeleted\x12\x16\n" +
 	"\x06values\x18\a \x03(\x12R\x06values\x12L\n" +
-	"\x0fbound_violation\x18\b \x01(\v2#.example.kv.internal.BoundViolationR\x0eboundViolation\"\xf7\x01\n" +
+	"\x0fbound_violation\x18\b \x01(\v2#.example.kv.internal.BoundViolationR\x0eboundViolation\"\xb4\x02\n" +
 	"\fScanResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x127\n" +
 	"\aentries\x18\x02 \x03(\v2\x1d.example.kv.internal.KeyValueR\aentries\x12\x16\n" +
 	"\x06cursor\x18\x03 \x01(\fR\x06cursor\x12\x19\n" +
 	"\x05count\x18\x04 \x01(\x04H\x00R\x05count\x88\x01\x01\x12\x18\n" +
 	"\areverse\x18\x05 \x01(\bR\areverse\x12\x1a\n" +
-	"\bexamined\x18\x06 \x01(\rR\bexaminedB\b\n" +
+	"\bexamined\x18\x06 \x01(\rR\bexamined\x12;\n" +
+	"\acovered\x18\a \x01(\v2!.example.kv.internal.ScannedRangeR\acoveredB\b\n" +
 	"\x06_count\"\xd9\x03\n" +
 	"\x13ParticipateResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x12;\n" +
@@ -7707,7 +7779,10 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x0eBoundViolation\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x18\n" +
-	"\acurrent\x18\x03 \x01(\x12R\acurrent\"S\n" +
+	"\acurrent\x18\x03 \x01(\x12R\acurrent\"6\n" +
+	"\fScannedRange\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\"S\n" +
 	"\n" +
 	"RefusedAdd\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x12\x1d\n" +
@@ -7801,7 +7876,7 @@ func file_example_com_kv_internal_pb_messages_proto_rawDescGZIP() []byte {
 }
 
 var file_example_com_kv_internal_pb_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 86)
+var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 87)
 var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(KeyspaceKind)(0),               // 0: example.kv.internal.KeyspaceKind
 	(AuditLevel)(0),                 // 1: example.kv.internal.AuditLevel
@@ -7891,14 +7966,15 @@ var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(*ResponseHeader)(nil),          // 85: example.kv.internal.ResponseHeader
 	(*KeyValue)(nil),                // 86: example.kv.internal.KeyValue
 	(*BoundViolation)(nil),          // 87: example.kv.internal.BoundViolation
-	(*RefusedAdd)(nil),              // 88: example.kv.internal.RefusedAdd
-	(*EtcdReply)(nil),               // 89: example.kv.internal.EtcdReply
-	(*PutOperation)(nil),            // 90: example.kv.internal.PutOperation
-	(*DeleteOperation)(nil),         // 91: example.kv.internal.DeleteOperation
-	(*ExpireOperation)(nil),         // 92: example.kv.internal.ExpireOperation
-	(*AddOperation)(nil),            // 93: example.kv.internal.AddOperation
-	(*EtcdVersion)(nil),             // 94: example.kv.internal.EtcdVersion
-	(*anypb.Any)(nil),               // 95: google.protobuf.Any
+	(*ScannedRange)(nil),            // 88: example.kv.internal.ScannedRange
+	(*RefusedAdd)(nil),              // 89: example.kv.internal.RefusedAdd
+	(*EtcdReply)(nil),               // 90: example.kv.internal.EtcdReply
+	(*PutOperation)(nil),            // 91: example.kv.internal.PutOperation
+	(*DeleteOperation)(nil),         // 92: example.kv.internal.DeleteOperation
+	(*ExpireOperation)(nil),         // 93: example.kv.internal.ExpireOperation
+	(*AddOperation)(nil),            // 94: example.kv.internal.AddOperation
+	(*EtcdVersion)(nil),             // 95: example.kv.internal.EtcdVersion
+	(*anypb.Any)(nil),               // 96: google.protobuf.Any
 }
 var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	24,  // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
@@ -7961,7 +8037,7 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	71,  // 57: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
 	73,  // 58: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
 	71,  // 59: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
-	95,  // 60: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
+	96,  // 60: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
 	0,   // 61: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
 	3,   // 62: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
 	1,   // 63: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
@@ -8020,39 +8096,40 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	87,  // 116: example.kv.internal.BatchWriteResponse.bound_violation:type_name -> example.kv.internal.BoundViolation
 	85,  // 117: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
 	86,  // 118: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
-	85,  // 119: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
-	6,   // 120: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
-	86,  // 121: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
-	88,  // 122: example.kv.internal.ParticipateResponse.refused_add:type_name -> example.kv.internal.RefusedAdd
-	85,  // 123: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 124: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 125: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 126: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 127: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 128: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
-	89,  // 129: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
-	85,  // 130: example.kv.internal.ReleaseSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	86,  // 131: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
-	86,  // 132: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
-	7,   // 133: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
-	8,   // 134: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
-	82,  // 135: example.kv.internal.Condition.no_other_heads:type_name -> example.kv.internal.KeptRange
-	90,  // 136: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
-	91,  // 137: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
-	92,  // 138: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
-	93,  // 139: example.kv.internal.WriteOperation.add:type_name -> example.kv.internal.AddOperation
-	84,  // 140: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
-	94,  // 141: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
-	89,  // 142: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
-	79,  // 143: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
-	94,  // 144: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
-	79,  // 145: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
-	79,  // 146: example.kv.internal.AddOperation.expiry:type_name -> example.kv.internal.Expiry
-	147, // [147:147] is the sub-list for method output_type
-	147, // [147:147] is the sub-list for method input_type
-	147, // [147:147] is the sub-list for extension type_name
-	147, // [147:147] is the sub-list for extension extendee
-	0,   // [0:147] is the sub-list for field type_name
+	88,  // 119: example.kv.internal.ScanResponse.covered:type_name -> example.kv.internal.ScannedRange
+	85,  // 120: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
+	6,   // 121: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
+	86,  // 122: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
+	89,  // 123: example.kv.internal.ParticipateResponse.refused_add:type_name -> example.kv.internal.RefusedAdd
+	85,  // 124: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 125: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 126: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 127: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 128: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 129: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
+	90,  // 130: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
+	85,  // 131: example.kv.internal.ReleaseSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	86,  // 132: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
+	86,  // 133: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
+	7,   // 134: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
+	8,   // 135: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
+	82,  // 136: example.kv.internal.Condition.no_other_heads:type_name -> example.kv.internal.KeptRange
+	91,  // 137: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
+	92,  // 138: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
+	93,  // 139: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
+	94,  // 140: example.kv.internal.WriteOperation.add:type_name -> example.kv.internal.AddOperation
+	84,  // 141: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
+	95,  // 142: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
+	90,  // 143: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
+	79,  // 144: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
+	95,  // 145: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
+	79,  // 146: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
+	79,  // 147: example.kv.internal.AddOperation.expiry:type_name -> example.kv.internal.Expiry
+	148, // [148:148] is the sub-list for method output_type
+	148, // [148:148] is the sub-list for method input_type
+	148, // [148:148] is the sub-list for extension type_name
+	148, // [148:148] is the sub-list for extension extendee
+	0,   // [0:148] is the sub-list for field type_name
 }
 
 func init() { file_example_com_kv_internal_pb_messages_proto_init() }
@@ -8138,15 +8215,15 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*WriteOperation_Add)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[77].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[79].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[84].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[80].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[85].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_example_com_kv_internal_pb_messages_proto_rawDesc), len(file_example_com_kv_internal_pb_messages_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   86,
+			NumMessages:   87,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

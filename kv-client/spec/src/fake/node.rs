@@ -167,7 +167,9 @@ fn answer(node: u64, state: &State, call: Call) -> Done {
         if shard.leader != node && !onward {
             return failure(&not_leader(inner, shard.id, shard.leader));
         }
-        if header.epoch != shard.epoch {
+        let route_key = if let Call::Scan(scan) = &call { scan.route_key.as_ref() } else { None };
+        let is_misrouted = !inner.store.is_older_build && route_key.is_some_and(|key| !shard.range.contains(key));
+        if header.epoch != shard.epoch || is_misrouted {
             return failure(&stale_route(inner));
         }
         let reply = inner.store.serve(inner.hashed, &shard.range, &header, call);

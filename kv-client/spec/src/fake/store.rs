@@ -262,7 +262,13 @@ impl Store {
         };
         let entries = if count_only { Vec::new() } else { listed.iter().map(entry).collect() };
         let count = count_only.then_some(listed.len() as u64);
-        pb::ScanResponse { entries, cursor, count, reverse, ..Default::default() }
+        // Clients use the covered range only in forward scans.
+        let covered = (!reverse && !self.is_older_build).then(|| {
+            let end = if cursor.is_empty() { range.end() } else { &cursor };
+            let start = (&request.cursor).max(range.start()).min(end);
+            Box::new(pb::ScannedRange { start: start.clone(), end: end.clone() })
+        });
+        pb::ScanResponse { entries, cursor, count, reverse, covered, ..Default::default() }
     }
 
     fn tick(&mut self) -> u64 {

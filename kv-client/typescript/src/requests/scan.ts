@@ -220,9 +220,10 @@ async function readPage(scope: Scope, plan: Plan, part: KeyRange, { position, cu
     if (response.cursor.length > 0) {
         return { part, entries, next: { position, cursor: response.cursor } };
     }
-    // This shard is done; the part goes on in the next one if it was split.
-    const goesOn = route.end !== "" && contains(part, route.end);
-    return { part, entries, next: goesOn ? { position: route.end, cursor } : undefined };
+    // The part continues in the next shard after a split. Older nodes do not state the covered range.
+    const end = response.covered ? toBinary(response.covered.end) : route.end;
+    const goesOn = end !== "" && contains(part, end);
+    return { part, entries, next: goesOn ? { position: end, cursor } : undefined };
 }
 
 /** Asks the shard at `position`. Without a position, the node chooses the shard. */
@@ -236,12 +237,13 @@ function requestPage(
     const { read, keysOnly, reserve, reverse = false, countOnly = false, pattern = NO_BYTES } = plan;
     const { prefix, start, end, keys } = plan.bounds;
     const pageSize = Math.min(plan.pageSize, plan.limit);
-    const asked = { prefix, start, end, pageSize, cursor, keysOnly, reverse, countOnly, read, pattern };
+    const routeKey = position === undefined ? undefined : fromBinary(position);
+    const asked = { prefix, start, end, pageSize, cursor, keysOnly, reverse, countOnly, read, pattern, routeKey };
     return execute(scope, "scan", {
         kind: kindOf(read),
         target: position ?? fromBinary(keys.start),
         isRoutedByNode: position === undefined,
-        bytes: prefix.length + start.length + end.length + pattern.length + cursor.length,
+        bytes: prefix.length + start.length + end.length + pattern.length + cursor.length + (routeKey?.length ?? 0),
         deadline,
         message: (header) => ({ $case: "scan", value: { ...asked, header: { ...header, reserve } } }),
     });

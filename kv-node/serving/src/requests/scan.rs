@@ -42,7 +42,7 @@ impl Kind for ScanRequest {
     }
 
     fn bytes(&self) -> usize {
-        [&self.start, &self.end, &self.prefix, &self.cursor].iter().map(|field| field.len()).sum()
+        [&self.start, &self.end, &self.prefix, &self.cursor].into_iter().chain(&self.route_key).map(Bytes::len).sum()
     }
 
     /// Routes to the shard that owns the cursor's position, or the scan's start if there is no cursor.
@@ -54,7 +54,9 @@ impl Kind for ScanRequest {
         let bounds = Bounds::new(input.space.id, input.space.layout, self);
         let from = bounds.resume(&self.cursor)?;
         let shard = match input.routing.shard_by_id(input.header)? {
-            Some(shard) => shard,
+            Some(shard) => {
+                self.route_key.as_ref().map_or(Ok(shard), |key| input.routing.shard_of(input.header, key))?
+            }
             None if self.reverse => {
                 let shard = input.routing.view.shard_below(&from);
                 let shard = shard.ok_or_else(no_shard)?;
@@ -168,6 +170,7 @@ pub(super) async fn read(
         }
     }
     let shard = call.shard;
+    let covered = Some(Box::new(bounds.covered(from, page.next.as_ref(), &shard.range)));
     // A scan that names a shard ends there. Any other scan continues in the next shard.
     let one_shard = validate::header_of(&scan.header).shard_id != 0;
     let next = match page.next {
@@ -179,7 +182,7 @@ pub(super) async fn read(
             .filter(|end| !bounds.ends_before(end) && call.routing().holds_more(&call.space, end)),
     };
     let response =
-        ScanResponse { examined: page.examined, ..page::response(page.entries, next, bounds, call.header()) };
+        ScanResponse { examined: page.examined, covered, ..page::response(page.entries, next, bounds, call.header()) };
     Ok(if scan.count_only { page::counted(response) } else { response })
 }
 

@@ -23,7 +23,7 @@ use kv_proto::levels::{ETCD_LEASE_PERMISSIONS, LEASE_OWNERS};
 use kv_proto::pb::etcd::shard::Refusal;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{GetRequest, RequestHeader, ScanRequest, ScanResponse};
+use kv_proto::pb::v1::{GetRequest, RequestHeader, ScanRequest, ScanResponse, ScannedRange};
 use tokio::time::Instant;
 
 use super::Server;
@@ -162,7 +162,7 @@ impl Server {
     }
 
     /// Reads on until a page has an entry for the caller, or the scan ends. A shard's cursor names the next key, which
-    /// may be another user's, so the caller gets one that points just behind its last entry.
+    /// may be another user's, so the caller's cursor and covered range end just behind its last entry.
     async fn list(
         &self,
         check: &LeaseCheck,
@@ -173,19 +173,31 @@ impl Server {
         let wanted = entries_max(scan);
         let mut next =
             ScanRequest { page_size: scan.page_size.max(LISTING_PAGE_MIN), count_only: false, ..scan.clone() };
+        let mut first_covered = None;
         loop {
             let request = Request::Scan(next.clone());
             let Response::Scan(mut page) = self.execute(&request, space, deadline).await? else {
                 return Err(mismatched());
             };
             page.entries.retain(|entry| check.shows(entry));
+            let first = first_covered.get_or_insert_with(|| page.covered.clone()).clone();
+            page.covered = first.zip(page.covered.take()).map(|(first, last)| {
+                let (low, high) = if scan.reverse { (last, first) } else { (first, last) };
+                Box::new(ScannedRange { start: low.start, end: high.end })
+            });
             if page.cursor.is_empty() && page.entries.len() <= wanted {
                 return Ok(page);
             }
             page.entries.truncate(wanted);
             if let Some(last) = page.entries.last() {
                 let bounds = Bounds::new(space.id, space.layout, scan);
-                page.cursor = cursor::encode(bounds.fingerprint(), &bounds.position_past(&space.encode(&last.key)));
+                let position = bounds.position_past(&space.encode(&last.key));
+                page.cursor = cursor::encode(bounds.fingerprint(), &position);
+                match &mut page.covered {
+                    Some(covered) if scan.reverse => covered.start = position,
+                    Some(covered) => covered.end = position,
+                    None => {}
+                }
                 return Ok(page);
             }
             next.cursor = page.cursor;

@@ -9,7 +9,9 @@ use kv_client::Keyspace;
 use kv_proto::errors::ServiceError;
 use kv_proto::limits::PAGE_ENTRIES_MAX;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
-use kv_proto::pb::v1::{Consistency, ReadOptions, RequestHeader, ScanRequest, ScanResponse, ScanStreamRequest};
+use kv_proto::pb::v1::{
+    Consistency, ReadOptions, RequestHeader, ScanRequest, ScanResponse, ScanStreamRequest, ScannedRange,
+};
 use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -53,8 +55,15 @@ async fn page(kv: &Kv, scan: &ScanRequest) -> Result<ScanResponse> {
 async fn read_all(kv: &Kv, mut scan: ScanRequest) -> Result<(Vec<Bytes>, usize)> {
     let mut listed = Vec::new();
     let mut count = 0;
+    let mut position = None;
     loop {
         let page = page(kv, &scan).await?;
+        let ScannedRange { start, end } = page.covered.as_deref().context("the page states no range")?.clone();
+        let keyspace_id = start.get(..4).context("the range has no keyspace")?;
+        let is_covered = |key: &Bytes| (&start..&end).contains(&&Bytes::from([keyspace_id, key].concat()));
+        ensure!(page.entries.iter().all(|entry| is_covered(&entry.key)), "{page:?}");
+        let (from, to) = if scan.reverse { (end, start) } else { (start, end) };
+        ensure!(position.replace(to).is_none_or(|position| position == from), "a gap precedes {page:?}");
         listed.extend(keys(&page.entries));
         count += usize::try_from(page.count())?;
         if page.cursor.is_empty() {
@@ -102,6 +111,9 @@ async fn reverse_scans_and_counts_agree_with_listings_across_splits_and_merges()
     let first = page(&kv, &reverse).await?;
     let last_shard = first.header.context("no header")?.shard_id;
     check(&kv, scan_of(last_shard), &["q", "r1", "r2", "z"]).await?;
+    let first_key = page(&kv, &scan_of(0)).await?.covered.map(|covered| covered.start);
+    let refusal = raw::refusal(kv.clone().scan(ScanRequest { route_key: first_key, ..scan_of(last_shard) }).await)?;
+    ensure!(matches!(refusal, ServiceError::StaleRoute { .. }), "{refusal:?}");
     let rest = ScanRequest { cursor: first.cursor, ..reverse };
     let expected: Vec<&str> = KEYS.into_iter().rev().skip(first.entries.len()).collect();
     let mut admin = cluster.admin().await?;

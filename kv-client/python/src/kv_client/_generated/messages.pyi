@@ -700,7 +700,7 @@ class TransactResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., succeeded: _Optional[bool] = ..., commit_timestamp: _Optional[int] = ..., deleted: _Optional[int] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("header", "start", "end", "prefix", "page_size", "cursor", "keys_only", "read", "pattern", "reverse", "count_only", "page_bytes")
+    __slots__ = ("header", "start", "end", "prefix", "page_size", "cursor", "keys_only", "read", "pattern", "reverse", "count_only", "page_bytes", "route_key")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
@@ -713,6 +713,7 @@ class ScanRequest(_message.Message):
     REVERSE_FIELD_NUMBER: _ClassVar[int]
     COUNT_ONLY_FIELD_NUMBER: _ClassVar[int]
     PAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ROUTE_KEY_FIELD_NUMBER: _ClassVar[int]
     header: RequestHeader
     start: bytes
     end: bytes
@@ -725,23 +726,34 @@ class ScanRequest(_message.Message):
     reverse: bool
     count_only: bool
     page_bytes: int
-    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., page_size: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_only: _Optional[bool] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ..., pattern: _Optional[bytes] = ..., reverse: _Optional[bool] = ..., count_only: _Optional[bool] = ..., page_bytes: _Optional[int] = ...) -> None: ...
+    route_key: bytes
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., page_size: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_only: _Optional[bool] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ..., pattern: _Optional[bytes] = ..., reverse: _Optional[bool] = ..., count_only: _Optional[bool] = ..., page_bytes: _Optional[int] = ..., route_key: _Optional[bytes] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
-    __slots__ = ("header", "entries", "cursor", "count", "reverse", "examined")
+    __slots__ = ("header", "entries", "cursor", "count", "reverse", "examined", "covered")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     CURSOR_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     REVERSE_FIELD_NUMBER: _ClassVar[int]
     EXAMINED_FIELD_NUMBER: _ClassVar[int]
+    COVERED_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     entries: _containers.RepeatedCompositeFieldContainer[KeyValue]
     cursor: bytes
     count: int
     reverse: bool
     examined: int
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., cursor: _Optional[bytes] = ..., count: _Optional[int] = ..., reverse: _Optional[bool] = ..., examined: _Optional[int] = ...) -> None: ...
+    covered: ScannedRange
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., cursor: _Optional[bytes] = ..., count: _Optional[int] = ..., reverse: _Optional[bool] = ..., examined: _Optional[int] = ..., covered: _Optional[_Union[ScannedRange, _Mapping]] = ...) -> None: ...
+
+class ScannedRange(_message.Message):
+    __slots__ = ("start", "end")
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    start: bytes
+    end: bytes
+    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ...) -> None: ...
 
 class ScanStreamRequest(_message.Message):
     __slots__ = ("scan", "limit")

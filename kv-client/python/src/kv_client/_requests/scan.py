@@ -88,6 +88,7 @@ class Scan:
         request = Request(scope, deadline, ())
         request.position = position
         request.call.scan.CopyFrom(self.asked)
+        request.call.scan.route_key = position
         answer = (await request.execute("scan", self._kind)).scan
         entries = self.matching(answer.entries)
         # A shard that was merged with those before it answers for them as well.
@@ -96,7 +97,9 @@ class Scan:
         if answer.cursor:
             self.asked.cursor = answer.cursor
         else:
-            self._position = request.route.range.end if request.route else b""
+            # Older nodes do not state the covered range.
+            route_end = request.route.range.end if request.route else b""
+            self._position = answer.covered.end if answer.HasField("covered") else route_end
             self.is_over = not self._position or not whole.holds(self._position)
         return entries
 

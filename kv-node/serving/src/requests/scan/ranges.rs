@@ -18,7 +18,7 @@ use kv_proto::glob::Glob;
 use kv_proto::ids::KeyspaceId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
-use kv_proto::pb::v1::{Consistency, ScanRequest};
+use kv_proto::pb::v1::{Consistency, ScanRequest, ScannedRange};
 use kv_proto::slot::{SLOTS, Slot};
 
 use super::cursor::{self, Fingerprint};
@@ -191,6 +191,17 @@ impl Bounds {
         Some((next, all))
     }
 
+    /// Returns the part of `shard` that a page covers, which began at position `from` and stopped at `next` or else at
+    /// the shard's boundary.
+    #[must_use]
+    pub fn covered(&self, from: &Bytes, next: Option<&Bytes>, shard: &KeyRange) -> ScannedRange {
+        let from = from.max(shard.start());
+        let from = if shard.end().is_empty() { from } else { from.min(shard.end()) };
+        let (start, end) =
+            if self.reverse { (next.unwrap_or(shard.start()), from) } else { (from, next.unwrap_or(shard.end())) };
+        ScannedRange { start: start.clone(), end: end.clone() }
+    }
+
     /// Returns whether the scan has no keys left at position `from` in any shard.
     #[must_use]
     pub fn ends_before(&self, from: &Bytes) -> bool {
@@ -338,6 +349,23 @@ mod tests {
         let range = bounds.next_range(&Bytes::new(), &shard).unwrap();
         assert_eq!(range.start(), &keys::encode(KEYSPACE, Layout::Range, b"b"));
         assert_eq!(range.end(), keys::keyspace_range(KEYSPACE).end());
+    }
+
+    #[test]
+    fn a_page_covers_only_keys_of_its_shard() {
+        let shard = KeyRange::new("f", "p").unwrap();
+        for (reverse, from, next, covered) in [
+            (false, "a", None, ["f", "p"]),
+            (false, "h", Some("k"), ["h", "k"]),
+            (false, "x", None, ["p", "p"]),
+            (true, "x", None, ["f", "p"]),
+            (true, "k", Some("h"), ["h", "k"]),
+            (true, "a", None, ["f", "f"]),
+        ] {
+            let bounds = Bounds::new(KEYSPACE, Layout::Range, &ScanRequest { reverse, ..ScanRequest::default() });
+            let ScannedRange { start, end } = bounds.covered(&from.into(), next.map(Bytes::from).as_ref(), &shard);
+            assert_eq!([start, end], covered.map(Bytes::from), "from {from}");
+        }
     }
 
     #[test]

@@ -322,6 +322,7 @@ export interface ScanRequest {
   reverse: boolean;
   countOnly: boolean;
   pageBytes?: number | undefined;
+  routeKey?: Buffer | undefined;
 }
 
 export interface ScanResponse {
@@ -331,6 +332,12 @@ export interface ScanResponse {
   count?: bigint | undefined;
   reverse: boolean;
   examined: number;
+  covered: ScannedRange | undefined;
+}
+
+export interface ScannedRange {
+  start: Buffer;
+  end: Buffer;
 }
 
 export interface WatchRequest {
@@ -3814,6 +3821,7 @@ function createBaseScanRequest(): ScanRequest {
     reverse: false,
     countOnly: false,
     pageBytes: undefined,
+    routeKey: undefined,
   };
 }
 
@@ -3854,6 +3862,9 @@ export const ScanRequest: MessageFns<ScanRequest> = {
     }
     if (message.pageBytes !== undefined) {
       writer.uint32(96).uint32(message.pageBytes);
+    }
+    if (message.routeKey !== undefined) {
+      writer.uint32(106).bytes(message.routeKey);
     }
     return writer;
   },
@@ -3967,6 +3978,14 @@ export const ScanRequest: MessageFns<ScanRequest> = {
             message.pageBytes = reader.uint32();
             continue;
           }
+          case 13: {
+            if (tag !== 106) {
+              break;
+            }
+
+            message.routeKey = Buffer.from(reader.bytes());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3981,7 +4000,15 @@ export const ScanRequest: MessageFns<ScanRequest> = {
 };
 
 function createBaseScanResponse(): ScanResponse {
-  return { header: undefined, entries: [], cursor: Buffer.alloc(0), count: undefined, reverse: false, examined: 0 };
+  return {
+    header: undefined,
+    entries: [],
+    cursor: Buffer.alloc(0),
+    count: undefined,
+    reverse: false,
+    examined: 0,
+    covered: undefined,
+  };
 }
 
 export const ScanResponse: MessageFns<ScanResponse> = {
@@ -4006,6 +4033,9 @@ export const ScanResponse: MessageFns<ScanResponse> = {
     }
     if (message.examined !== 0) {
       writer.uint32(48).uint32(message.examined);
+    }
+    if (message.covered !== undefined) {
+      ScannedRange.encode(message.covered, writer.uint32(58).fork()).join();
     }
     return writer;
   },
@@ -4069,6 +4099,71 @@ export const ScanResponse: MessageFns<ScanResponse> = {
             }
 
             message.examined = reader.uint32();
+            continue;
+          }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.covered = ScannedRange.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseScannedRange(): ScannedRange {
+  return { start: Buffer.alloc(0), end: Buffer.alloc(0) };
+}
+
+export const ScannedRange: MessageFns<ScannedRange> = {
+  encode(message: ScannedRange, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.start.length !== 0) {
+      writer.uint32(10).bytes(message.start);
+    }
+    if (message.end.length !== 0) {
+      writer.uint32(18).bytes(message.end);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ScannedRange {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseScannedRange();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.start = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.end = Buffer.from(reader.bytes());
             continue;
           }
         }

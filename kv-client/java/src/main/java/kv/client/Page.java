@@ -153,6 +153,7 @@ public final class Page {
             return readAllShards(requests.until(deadline), scan, request)
                     .map(response -> reversed(requests, scan, place, response));
         }
+        request.setRouteKey(place.rest.start().wire);
         return requests.until(deadline)
                 .execute(
                         Operation.Target.POSITION,
@@ -167,15 +168,11 @@ public final class Page {
                             .dropWhile(entry -> keys.encode(entry.key()).isBefore(place.rest.start()))
                             .limit(place.left)
                             .toList();
-                    return new Page(
-                            requests,
-                            scan,
-                            entries,
-                            after(
-                                    place,
-                                    response.getCursor(),
-                                    answer.route().range.end(),
-                                    entries.size()));
+                    // Older nodes do not state the covered range.
+                    Bytes end = response.hasCovered()
+                            ? new Bytes(response.getCovered().getEnd())
+                            : answer.route().range.end();
+                    return new Page(requests, scan, entries, after(place, response.getCursor(), end, entries.size()));
                 });
     }
 
