@@ -152,9 +152,18 @@ impl CurrentCatalog {
 
     /// Adds shards that local replicas have split off to the view, until the catalog lists them.
     pub fn add_split_children(&self, split_children: Vec<SplitChild>) {
+        self.overlay(|view| view.with_split_children(split_children));
+    }
+
+    /// Shows splits whose actions are lost. See [`CatalogView::with_lost_splits`].
+    pub fn add_lost_splits(&self, splits: &[SplitChild]) {
+        self.overlay(|view| view.with_lost_splits(splits));
+    }
+
+    fn overlay(&self, change: impl FnOnce(&CatalogView) -> Option<CatalogView>) {
         {
             let _alone = self.history.lock();
-            let Some(view) = self.view.load().with_split_children(split_children) else { return };
+            let Some(view) = change(&self.load()) else { return };
             self.view.store(Arc::new(view));
         }
         // Wake the view's subscribers, although the version is unchanged.

@@ -1,8 +1,9 @@
 //! Overlays the catalog view with shards that were just split off. A node's replicas apply a split before the catalog
 //! records it, and the node must route requests correctly in between.
 //!
-//! Invariants: a shard's ID and epoch name the same range on all nodes, because a client's scan continues at the end of
-//! its own route; once the catalog's range epoch of the parent is at least that of the split, the catalog alone applies.
+//! Invariants: a shard's ID and epoch name the same range on all nodes, because an older client's scan continues at the
+//! end of its own route; once the catalog's range epoch of the parent is at least that of the split, the catalog alone
+//! applies.
 //!
 //! Not here: performing a split (`cluster::controller::split`, kv-raft).
 
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_proto::ids::{SYSTEM_SHARD, ShardId};
+use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::admin::v1::{Action, Catalog, Shard};
 
@@ -66,20 +67,20 @@ pub(super) fn action_of(catalog: &Catalog, child: ShardId) -> Option<&Action> {
 /// Applies the splits to `shards`, and drops from the list those that the catalog has recorded.
 ///
 /// A split waits in the list until the catalog has its action, during which the parent's epoch does not change. An older
-/// catalog would yield an epoch that a newer one has given to the undivided range. Only a catalog that was recovered by
-/// force may never get the action, and must not hide the child's keys.
+/// catalog would yield an epoch that a newer one has given to the undivided range. The `lost` splits do not wait, because
+/// a forced recovery has discarded their actions, and the catalog must not hide their children's keys forever.
 pub(super) fn show(
     catalog: &Catalog,
     split_children: &mut Vec<SplitChild>,
+    lost: &[SplitChild],
     shards: &mut BTreeMap<ShardId, Arc<ShardInfo>>,
 ) {
     split_children.retain(|child| child.is_pending(catalog));
     // A child may have been split again, so apply the splits in order.
     split_children.sort_by_key(|child| child.range_epoch);
-    let was_recovered = shards.get(&SYSTEM_SHARD).is_some_and(|system| system.descriptor.recovered_epoch != 0);
     for child in split_children.iter() {
         let planned = action_of(catalog, child.shard).map(|action| &action.split_key);
-        let Some(key) = planned.or(was_recovered.then_some(&child.start)) else { continue };
+        let Some(key) = planned.or(lost.contains(child).then_some(&child.start)) else { continue };
         let halves = child.halves(key, shards).into_iter().flatten();
         shards.extend(halves.map(|half| (half.id(), Arc::new(half))));
     }
@@ -87,6 +88,7 @@ pub(super) fn show(
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::ids::SYSTEM_SHARD;
     use kv_proto::pb::admin::v1::ActionState;
 
     use super::*;
@@ -152,9 +154,19 @@ mod tests {
     }
 
     #[test]
-    fn a_split_whose_action_a_forced_recovery_lost_is_shown() {
-        let system = Shard { recovered_epoch: 3, ..shard(SYSTEM_SHARD.0, "0", "a", 3) };
-        let view = split(&catalog(&[system, shard(2, "a", "z", 1)], &[]), 2, "m", 3);
-        assert_eq!(routes(&view)[1..], ["2 [a, m) at 2", "3 [m, z) at 2"]);
+    fn after_a_forced_recovery_a_split_without_its_action_is_shown_only_once_that_is_known_to_be_lost() {
+        let recovered = |recovered_epoch| {
+            let system = Shard { recovered_epoch, ..shard(SYSTEM_SHARD.0, "0", "a", 3) };
+            catalog(&[system, shard(2, "a", "z", 1)], &[])
+        };
+        assert_eq!(split(&recovered(0), 2, "m", 3).splits_without_action(), []);
+        let view = split(&recovered(3), 2, "m", 3);
+        assert_eq!(routes(&view)[1..], ["2 [a, z) at 1"]);
+
+        let view = view.with_lost_splits(&view.splits_without_action()).unwrap();
+        for view in [recovered(3).following(&view), view] {
+            assert_eq!(routes(&view)[1..], ["2 [a, m) at 2", "3 [m, z) at 2"]);
+            assert_eq!(view.splits_without_action(), []);
+        }
     }
 }

@@ -52,6 +52,8 @@ pub struct CatalogView {
     moved: BTreeMap<NodeId, AddressOverride>,
     /// Shards from local splits that the catalog does not list yet.
     split_children: Vec<SplitChild>,
+    /// The splits whose actions a forced recovery of the catalog has discarded.
+    lost_splits: Vec<SplitChild>,
 }
 
 /// An address that a node reported and that differs from the catalog's.
@@ -95,6 +97,7 @@ impl CatalogView {
         let catalog = &self.catalog;
         let moved = &mut self.moved;
         moved.retain(|id, moved| catalog.nodes.iter().any(|node| node.node_id == id.0 && node.address == moved.from));
+        self.lost_splits.clone_from(&before.lost_splits);
         self.add_split_children(before.split_children.clone());
         self
     }
@@ -102,7 +105,7 @@ impl CatalogView {
     fn add_split_children(&mut self, split_children: Vec<SplitChild>) {
         if !split_children.is_empty() {
             self.split_children.extend(split_children);
-            split_children::show(&self.catalog, &mut self.split_children, &mut self.shards);
+            split_children::show(&self.catalog, &mut self.split_children, &self.lost_splits, &mut self.shards);
             self.by_start = by_start(&self.shards);
         }
     }
@@ -117,6 +120,36 @@ impl CatalogView {
         let mut view = self.clone();
         view.add_split_children(split_children);
         (view.split_children != self.split_children).then_some(view)
+    }
+
+    /// Returns whether the catalog was ever recovered by force.
+    #[must_use]
+    pub fn was_recovered(&self) -> bool {
+        self.shard(SYSTEM_SHARD).is_some_and(|system| system.descriptor.recovered_epoch != 0)
+    }
+
+    /// Returns the local splits that stay hidden, because this catalog is either outdated or has lost their actions.
+    #[must_use]
+    pub fn splits_without_action(&self) -> Vec<SplitChild> {
+        let is_hidden =
+            |child: &&SplitChild| !self.is_being_split_off(child.shard) && !self.lost_splits.contains(child);
+        self.split_children.iter().filter(|_| self.was_recovered()).filter(is_hidden).cloned().collect()
+    }
+
+    /// Returns a copy that shows those of `splits` that still have no action; `None` if nothing changes. The caller must
+    /// have brought the catalog up to date after the splits were applied.
+    #[must_use]
+    pub fn with_lost_splits(&self, splits: &[SplitChild]) -> Option<Self> {
+        let mut lost = self.splits_without_action();
+        lost.retain(|child| splits.contains(child));
+        if lost.is_empty() {
+            return None;
+        }
+        let mut view = self.clone();
+        view.lost_splits.extend(lost);
+        let split_children = std::mem::take(&mut view.split_children);
+        view.add_split_children(split_children);
+        Some(view)
     }
 
     /// Returns a copy in which a member has this address; `None` if nothing changes.

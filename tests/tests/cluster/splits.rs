@@ -3,6 +3,7 @@
 //! Scans, transactions and snapshots stay correct while shard boundaries move, and the writes that a new shard
 //! acknowledged survive a crash of all nodes. An invalid split is refused with the reason.
 
+mod forced_recovery;
 mod lagging_replicas;
 
 use std::collections::BTreeSet;

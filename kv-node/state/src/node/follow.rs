@@ -178,15 +178,29 @@ pub async fn follow_leaders(shared: Arc<NodeShared>, cancel: CancellationToken) 
     while cancel.run_until_cancelled(ticks::sleep(GOSSIP_INTERVAL)).await.is_some() {
         shared.host.note_leaders();
         shared.readiness.set("content", content(&shared));
+        if shared.view.load().was_recovered() {
+            // The recovered catalog may lack a split that an earlier view had.
+            shared.host.publish_split_children(&shared.current);
+        }
+        let hidden_splits = shared.view.load().splits_without_action();
         let asks = others(&shared).into_iter().map(|node| {
             let shared = Arc::clone(&shared);
-            async move { ask(&shared, node, 0).await }
+            async move { ask(&shared, node, 0).await.then_some(node) }
         });
-        let asks = futures::future::join_all(asks);
-        if cancel.run_until_cancelled(asks).await.is_none() {
-            return;
+        let Some(responded) = cancel.run_until_cancelled(futures::future::join_all(asks)).await else { return };
+        if !hidden_splits.is_empty() && has_newest_catalog(&shared, &responded) {
+            shared.current.add_lost_splits(&hidden_splits);
         }
     }
+}
+
+/// Returns whether the view has every split action that existed before these nodes were asked. The catalog's leader has
+/// stored the action, and a shard's leader splits only once its own view has it.
+fn has_newest_catalog(shared: &NodeShared, responded: &[Option<NodeId>]) -> bool {
+    let has_responded = |node: NodeId| node == shared.node() || responded.contains(&Some(node));
+    !shared.current.is_stuck()
+        && shared.locator.known_leader(SYSTEM_SHARD).is_some_and(has_responded)
+        && others(shared).into_iter().all(|node| has_responded(node) || shared.locator.is_down(node))
 }
 
 /// Fetches catalog updates and gossip from a node. Returns whether it responded.
