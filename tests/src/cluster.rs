@@ -256,10 +256,19 @@ impl Cluster {
     /// Restarts the nodes with Redis ports, and returns their addresses. Each node needs its own port, so the shared
     /// settings cannot enable them.
     pub async fn enable_redis_ports(&mut self) -> Result<Vec<String>> {
+        self.enable_ports("redis_listen").await
+    }
+
+    /// Like [`Self::enable_redis_ports`], for the ports of Redis Cluster clients.
+    pub async fn enable_redis_cluster_ports(&mut self) -> Result<Vec<String>> {
+        self.enable_ports("redis_cluster_listen").await
+    }
+
+    async fn enable_ports(&mut self, setting: &str) -> Result<Vec<String>> {
         let mut addresses = Vec::new();
         for node in self.nodes() {
             let address = format!("127.0.0.1:{}", crate::ports::free_port()?);
-            node.add_line(format!("redis_listen = {address:?}"))?;
+            node.add_line(format!("{setting} = {address:?}"))?;
             addresses.push(address);
         }
         self.kill_all().await?;

@@ -9,6 +9,7 @@ mod phantoms;
 mod recreated_keyspaces;
 mod redis_atomicity;
 mod redis_pipelines;
+mod redis_scans;
 mod redis_values;
 mod retention;
 mod routing;

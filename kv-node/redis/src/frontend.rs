@@ -40,6 +40,15 @@ impl Frontend {
         self.0.node.contain(self.0.arrivals.track(connection.boxed())).map(drop).boxed()
     }
 
+    /// Records the changes of the slot map until the frontend stops. Call it once, if the node has a cluster port.
+    pub fn track_slot_maps(&self) {
+        let state = Arc::clone(&self.0);
+        let track = async move {
+            state.stop.run_until_cancelled(state.slot_maps.track()).await;
+        };
+        self.0.tasks.spawn(self.0.node.contain(track.boxed()));
+    }
+
     /// Sends messages to subscribers on all nodes, in order, without waiting for delivery.
     pub fn publish(&self, publications: Vec<Publication>) {
         self.0.publish(publications);
@@ -74,6 +83,7 @@ impl Frontend {
             subscriptions: if request.asks_subscriptions { channels.subscriptions() } else { Vec::new() },
             cluster_address: relay.own_address(),
             unawaited_keys,
+            assigned_slots: request.slot_query.and_then(|query| self.0.slot_maps.answer(&query)),
             ..self.0.failover.status(&request)
         }
     }

@@ -146,6 +146,21 @@ pub trait Node: Send + Sync {
     /// Returns the slot map of database 0, sorted and without gaps. Creates the database if necessary.
     async fn slots(&self) -> Result<Vec<ShardSlots>, ServiceError>;
 
+    /// Like [`Self::slots`], but returns no slots if the database does not exist.
+    fn known_slots(&self) -> Vec<ShardSlots> {
+        Vec::new()
+    }
+
+    /// Returns whether an earlier process of this node may have given slot maps to clients.
+    fn has_lost_slot_maps(&self) -> bool {
+        false
+    }
+
+    /// Returns all other nodes of the catalog, including those that have left the cluster.
+    fn other_nodes(&self) -> Vec<u64> {
+        self.recently_reachable()
+    }
+
     /// Returns the last known leader of a slot of database 0, unless it seems to have failed.
     fn leader(&self, slot: Slot) -> Option<u64>;
 

@@ -6,6 +6,9 @@
 //!
 //! Not here: local subscribers (`channels`).
 
+pub(crate) mod slot_maps;
+mod slot_history;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -28,6 +28,7 @@ use crate::failure::{Failure, Result, UNANSWERED, error, refusal};
 use crate::limit_queues::LimitQueues;
 use crate::monitors::Monitors;
 use crate::node::{Caller, Identity, Node, QueueShard, ShardQueueId};
+use crate::relay::slot_maps::SlotMaps;
 use crate::relay::{ReceiverCount, Relay};
 use crate::sizes::DatabaseSizes;
 use crate::stats::Statistics;
@@ -65,6 +66,7 @@ pub(crate) struct FrontendState {
     pub(crate) channels: Channels,
     pub(crate) failover: Failover,
     pub(crate) relay: Arc<Relay>,
+    pub(crate) slot_maps: SlotMaps,
     pub(crate) waits: Arc<BlockedClients>,
     pub(crate) awaited: Arc<AwaitedKeys>,
     pub(crate) arrivals: Arrivals,
@@ -107,6 +109,7 @@ impl FrontendState {
         let stats = Statistics::new(commands);
         Self {
             failover: Failover::new(Arc::clone(&node)),
+            slot_maps: SlotMaps::new(Arc::clone(&node), Arc::clone(&relay)),
             node,
             tasks,
             stop,

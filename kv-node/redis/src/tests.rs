@@ -9,6 +9,7 @@ mod waiting;
 mod ordering;
 mod messages;
 mod failover;
+mod slot_maps;
 mod tracking;
 mod monitoring;
 mod statistics;

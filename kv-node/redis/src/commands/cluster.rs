@@ -3,8 +3,9 @@
 //! Every node is reported as a primary without replicas. A Redis node cannot lead some slots and follow others, and
 //! clients skip replicas when they send a command to all primaries. The exception is CLUSTER SLOTS, which lists nodes
 //! that lead no slots as replicas.
+//!
+//! Not here: which slots a node must cover after leaders have moved (`relay::slot_maps`).
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use super::bulk_delete::succeeded;
 use super::{commands, help, later};
 use crate::client::Port;
 use crate::failure::{Result, UNANSWERED, error, refusal};
+use crate::relay::slot_maps::{Primary, Slots, union};
 use crate::session::{Session, job};
 use crate::sizes::{number, page};
 
@@ -44,19 +46,14 @@ commands! { "cluster":
 const SLOT_MAP_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node's share of DBSIZE is exact up to this size of the database, and an estimate above it.
 const COUNTED_MAX: u64 = 100_000;
+/// How long KEYS covers a slot that has moved away. It is shorter than for SCAN, whose callers expect duplicates.
+const KEYS_MAP_AGE_MAX: Duration = Duration::from_secs(3600);
+/// How long DBSIZE counts a slot that has moved away. Meanwhile the sum of all nodes is too high.
+const COUNT_MAP_AGE_MAX: Duration = Duration::from_secs(60);
 /// The page size of the scans that count or list keys.
 const PAGE_KEYS: usize = 1024;
 /// The memory limit for the reply of CLUSTER GETKEYSINSLOT.
 const LISTED_BYTES_MAX: usize = 64 << 20;
-
-struct Primary {
-    node: u64,
-    is_own: bool,
-    host: String,
-    port: i64,
-    /// The slots that the node leads, in ascending order.
-    slots: Vec<RangeInclusive<u16>>,
-}
 
 fn enabled(session: &Session) -> Result<()> {
     (session.client.port == Port::Cluster).then_some(()).ok_or(error("ERR This instance has cluster support disabled"))
@@ -66,30 +63,23 @@ pub(super) fn id(node: u64) -> String {
     format!("{node:040x}")
 }
 
-/// Returns the nodes that have a cluster port. Slots whose leader has none are assigned to another node, which all
-/// nodes choose identically.
+/// Returns the current slot map.
 async fn primaries(session: &Session) -> Result<Vec<Primary>> {
     enabled(session)?;
     let shared = &session.shared;
-    let node_info = session.shared.node.node_info();
     shared.relay.learn().await;
-    let own = Some(node_info.cluster_address).filter(|own| !own.is_empty()).unwrap_or(session.client.local.to_string());
-    let others =
-        shared.node.reachable_nodes().into_iter().filter_map(|other| Some((other, shared.relay.address(other)?)));
-    let primary = |(node, address): (u64, String)| {
-        let (host, port) = address.rsplit_once(':')?;
-        let host = host.trim_matches(['[', ']']).to_owned();
-        let port = port.parse().ok()?;
-        Some((node, Primary { node, is_own: node == node_info.node, host, port, slots: Vec::new() }))
-    };
-    let mut all: BTreeMap<_, _> = others.chain([(node_info.node, own)]).filter_map(primary).collect();
-    for shard in shared.node.slots().await.map_err(|failed| refusal(&failed))? {
-        let leader = shard.nodes.iter().chain(all.keys()).copied().find(|node| all.contains_key(node));
-        let Some(Primary { slots, .. }) = leader.and_then(|leader| all.get_mut(&leader)) else { continue };
-        let before = slots.pop_if(|last| last.end().checked_add(1) == Some(*shard.slots.start()));
-        slots.push(*before.as_ref().unwrap_or(&shard.slots).start()..=*shard.slots.end());
-    }
-    Ok(all.into_values().collect())
+    let own =
+        Some(shared.relay.own_address()).filter(|own| !own.is_empty()).unwrap_or(session.client.local.to_string());
+    Ok(shared.slot_maps.assign(own, shared.node.slots().await.map_err(|failed| refusal(&failed))?))
+}
+
+/// Returns the current slot map, and records that the client relies on it.
+async fn recorded_primaries(session: &Session) -> Result<Vec<Primary>> {
+    primaries(session).await.inspect(|map| session.shared.slot_maps.record(map))
+}
+
+fn own_slots(map: Vec<Primary>) -> Slots {
+    map.into_iter().filter(|one| one.is_own).flat_map(|one| one.slots).collect()
 }
 
 async fn info(session: &Session, _: Args<'_>) -> Result<Reply> {
@@ -117,7 +107,7 @@ fn ends(slots: &RangeInclusive<u16>) -> [Reply; 2] {
 }
 
 async fn slots(session: &Session, _: Args<'_>) -> Result<Reply> {
-    let all = primaries(session).await?;
+    let all = recorded_primaries(session).await?;
     let mut ranges: Vec<_> = all.iter().flat_map(|one| one.slots.iter().map(move |slots| (slots, one))).collect();
     ranges.sort_by_key(|(slots, _)| slots.start());
     let node = |one: &Primary| {
@@ -132,7 +122,7 @@ async fn slots(session: &Session, _: Args<'_>) -> Result<Reply> {
 }
 
 async fn shards(session: &Session, _: Args<'_>) -> Result<Reply> {
-    Ok(Reply::array(primaries(session).await?.into_iter().map(|one| {
+    Ok(Reply::array(recorded_primaries(session).await?.into_iter().map(|one| {
         let node = Reply::record([
             ("id", id(one.node).into()),
             ("port", one.port.into()),
@@ -156,7 +146,7 @@ async fn nodes(session: &Session, _: Args<'_>) -> Result<Reply> {
         let slots = slots.iter().map(range).collect::<String>();
         format!("{} {host}:{port}@0 {flags} - 0 0 {node} connected{slots}\n", id(node))
     };
-    Ok(Reply::Text(primaries(session).await?.into_iter().map(line).collect()))
+    Ok(Reply::Text(recorded_primaries(session).await?.into_iter().map(line).collect()))
 }
 
 fn own_id(session: &Session, _: Args<'_>) -> Result<Reply> {
@@ -173,20 +163,38 @@ fn read_anywhere(session: &Session, args: Args<'_>) -> Result<Reply> {
     Ok(Reply::OK)
 }
 
+fn parse_cursor(text: &[u8]) -> Option<u64> {
+    str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// The low 14 bits of a SCAN cursor are its slot, and a slot's number is the cursor of its start.
+fn slot_of_cursor(cursor: u64) -> u16 {
+    (cursor % u64::from(SLOTS)) as u16
+}
+
 /// Scans some of the slots of database 0.
 struct SlotScanner<'s> {
     session: &'s Session,
-    /// In ascending order.
-    slots: Vec<RangeInclusive<u16>>,
+    slots: Slots,
     /// Whether to ignore the caller's permissions and quotas, for a result that all users share.
     is_unrestricted: bool,
 }
 
 impl<'s> SlotScanner<'s> {
-    /// Creates a scanner of the slots that this node leads.
-    async fn local(session: &'s Session) -> Result<Self> {
-        let slots = primaries(session).await?.into_iter().filter(|one| one.is_own).flat_map(|one| one.slots).collect();
-        Ok(Self { session, slots, is_unrestricted: false })
+    /// Creates a scanner of the slots that this node leads, or that a slot map has assigned to it within `age_max`.
+    async fn recent(session: &'s Session, age_max: Duration) -> Result<Self> {
+        // A client without a map, which asks every node, relies on this node's map for the slots that it omits.
+        recorded_primaries(session).await?;
+        Ok(Self { session, slots: session.shared.slot_maps.recent_slots(age_max).await, is_unrestricted: false })
+    }
+
+    /// Creates the scanner for a page of SCAN. It always finishes the cursor's slot, however old the scan is.
+    async fn at(session: &'s Session, cursor: &[u8]) -> Result<Self> {
+        let mut slots = own_slots(recorded_primaries(session).await?);
+        let begun = parse_cursor(cursor).filter(|cursor| *cursor != 0).map(slot_of_cursor);
+        slots.extend(session.shared.slot_maps.scanned_slots(begun.is_none()).await);
+        slots.extend(begun.map(|slot| slot..=slot));
+        Ok(Self { session, slots: union(slots), is_unrestricted: false })
     }
 
     /// Creates a scanner of one slot. Returns `None` if there is no such slot.
@@ -205,11 +213,10 @@ impl<'s> SlotScanner<'s> {
         self.from(slot) == Some(slot)
     }
 
-    /// Moves a SCAN cursor past other slots. The low 14 bits of a cursor are its slot, and a slot's number is the cursor
-    /// of its start.
+    /// Moves a SCAN cursor past other slots.
     fn onward(&self, cursor: &[u8]) -> Option<u64> {
-        let cursor: u64 = str::from_utf8(cursor).ok()?.parse().ok()?;
-        let slot = (cursor % u64::from(SLOTS)) as u16;
+        let cursor = parse_cursor(cursor)?;
+        let slot = slot_of_cursor(cursor);
         self.from(slot).map(|next| if next == slot { cursor } else { next.into() })
     }
 
@@ -262,12 +269,13 @@ impl<'s> SlotScanner<'s> {
 }
 
 pub(super) async fn scan(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let (next, keys) = SlotScanner::local(session).await?.page(args.take()?, args.rest()).await?;
+    let cursor = args.take()?;
+    let (next, keys) = SlotScanner::at(session, cursor).await?.page(cursor, args.rest()).await?;
     Ok(Reply::Array(vec![next.to_string().into(), Reply::array(keys)]))
 }
 
 pub(super) async fn keys(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let own = SlotScanner::local(session).await?;
+    let own = SlotScanner::recent(session, KEYS_MAP_AGE_MAX).await?;
     let mut reply = own.ask(vec!["KEYS".into(), args.take()?.clone()]).await?;
     if let Reply::Array(keys) = &mut reply {
         keys.retain(|key| matches!(key, Reply::Bulk(key) if own.holds(key)));
@@ -276,13 +284,13 @@ pub(super) async fn keys(session: &Session, mut args: Args<'_>) -> Result<Reply>
 }
 
 pub(super) async fn count(session: &Session, _: Args<'_>) -> Result<Reply> {
-    Ok(SlotScanner::local(session).await?.count().await?.into())
+    Ok(SlotScanner::recent(session, COUNT_MAP_AGE_MAX).await?.count().await?.into())
 }
 
 /// Counts the keys of the slots that this node leads, including those that the session's user may not read.
 pub(super) async fn count_unrestricted(session: Session) -> Option<u64> {
-    let scanner = SlotScanner { is_unrestricted: true, ..SlotScanner::local(&session).await.ok()? };
-    scanner.count().await.ok()
+    let slots = own_slots(primaries(&session).await.ok()?);
+    SlotScanner { session: &session, slots, is_unrestricted: true }.count().await.ok()
 }
 
 async fn count_in_slot(session: &Session, mut args: Args<'_>) -> Result<Reply> {

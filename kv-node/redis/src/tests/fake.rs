@@ -65,6 +65,14 @@ pub(crate) struct World {
     pub(crate) draining_node: AtomicU64,
     /// The number of times that a node has computed its availability.
     pub(crate) availability_checks: AtomicU64,
+    /// Each node leads the other node's shard in the slot map.
+    pub(crate) has_swapped_leaders: AtomicBool,
+    /// New frontends belong to a node that has restarted.
+    pub(crate) has_restarted: AtomicBool,
+    /// Relay requests lose the fields that release 0.1.1 lacks.
+    pub(crate) is_older_release: AtomicBool,
+    /// The number of relay requests that ask for assigned slots.
+    pub(crate) slot_queries: AtomicU64,
     /// The number of relay requests.
     pub(crate) relayed: AtomicU64,
     /// Ample, unless a test sets it first.
@@ -134,8 +142,12 @@ impl World {
         self.memory.get_or_init(|| Account::new(3 << 30))
     }
 
+    pub(crate) fn node(self: &Arc<Self>, node: u64) -> Arc<dyn Node> {
+        Arc::new(Fake(node, Arc::clone(self)))
+    }
+
     pub(crate) fn frontend(self: &Arc<Self>, node: u64) -> Arc<Frontend> {
-        let frontend = Frontend::new(Arc::new(Fake(node, Arc::clone(self))), self.tasks.clone(), self.stop.clone());
+        let frontend = Frontend::new(self.node(node), self.tasks.clone(), self.stop.clone());
         self.frontends.lock().insert(node, Arc::downgrade(&frontend));
         frontend
     }
@@ -222,12 +234,23 @@ impl Node for Fake {
         self.1.relayed.fetch_add(1, SeqCst);
         tokio::task::yield_now().await;
         let frontend = self.1.frontends.lock().get(&node)?.upgrade()?;
-        Some(frontend.handle_relay(request).await)
+        self.1.slot_queries.fetch_add(request.slot_query.is_some().into(), SeqCst);
+        let slot_query = request.slot_query.filter(|_| !self.1.is_older_release.load(SeqCst));
+        Some(frontend.handle_relay(RelayRequest { slot_query, ..request }).await)
     }
 
     async fn slots(&self) -> Result<Vec<ShardSlots>, ServiceError> {
-        let shards = [(0..=99, 1), (100..=8191, 1), (8192..=16383, 2)];
-        Ok(shards.map(|(slots, leader)| ShardSlots { slots, nodes: vec![leader, 3 - leader] }).into())
+        Ok(self.known_slots())
+    }
+
+    fn known_slots(&self) -> Vec<ShardSlots> {
+        let first = 1 + u64::from(self.1.has_swapped_leaders.load(SeqCst));
+        let shards = [(0..=99, first), (100..=8191, first), (8192..=16383, 3 - first)];
+        shards.map(|(slots, leader)| ShardSlots { slots, nodes: vec![leader, 3 - leader] }).into()
+    }
+
+    fn has_lost_slot_maps(&self) -> bool {
+        self.1.has_restarted.load(SeqCst)
     }
 
     fn leader(&self, slot: Slot) -> Option<u64> {

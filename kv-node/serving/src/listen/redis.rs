@@ -80,6 +80,9 @@ impl RedisPorts {
     /// Not generic, so that this crate compiles the connections' tasks, and not its unoptimised caller.
     fn serve(&self, grpc: &Grpc, ports: Vec<(Clients, SocketAddr, TcpListener)>, port: &dyn Fn(TcpListener) -> Port) {
         self.redis.start(Arc::clone(&grpc.feeds), Arc::clone(&self.frontend));
+        if ports.iter().any(|(clients, ..)| *clients == Clients::Cluster) {
+            self.frontend.track_slot_maps();
+        }
         for (clients, address, listener) in ports {
             let mut connections =
                 accept(port(listener), &grpc.limits, FIRST_REQUEST_TIMEOUT, &self.redis.shared().config, &self.serving);

@@ -82,6 +82,22 @@ impl Redis {
             .boxed()
     }
 
+    /// Returns the slots of each shard of a keyspace.
+    fn slots(&self, keyspace: KeyspaceId) -> Vec<ShardSlots> {
+        let shards = self.shared().view.load().shards_of(keyspace);
+        let ends = shards.iter().skip(1).map(|next| first_slot(next)).chain([SLOTS]);
+        let locator = &self.shared().locator;
+        let slots = |(shard, end): (&Arc<ShardInfo>, u16)| {
+            let leader = locator.known_leader(shard.id());
+            let mut nodes: Vec<_> = shard.nodes().collect();
+            // List live replicas first: during an election they accept commands and hold them until there is a leader.
+            nodes.sort_by_cached_key(|node| (!locator.is_up(*node), Some(*node) != leader));
+            let nodes = nodes.into_iter().map(|node| node.0).collect();
+            (first_slot(shard) < end).then(|| ShardSlots { slots: first_slot(shard)..=end - 1, nodes })
+        };
+        shards.iter().zip(ends).filter_map(slots).collect()
+    }
+
     /// Returns the shard that contains the start of a slot.
     pub(super) fn shard(&self, database: u32, slot: Slot) -> Option<ShardId> {
         self.shard_in(&keyspace(database), slot)
@@ -184,18 +200,24 @@ impl Node for NodeAdapter {
 
     async fn slots(&self) -> Result<Vec<ShardSlots>, ServiceError> {
         let space = self.redis.databases.open(0, &[], Instant::now() + COMMAND_TIMEOUT).await?.space;
-        let shards = self.redis.shared().view.load().shards_of(space.id);
-        let ends = shards.iter().skip(1).map(|next| first_slot(next)).chain([SLOTS]);
-        let locator = &self.redis.shared().locator;
-        let slots = |(shard, end): (&Arc<ShardInfo>, u16)| {
-            let leader = locator.known_leader(shard.id());
-            let mut nodes: Vec<_> = shard.nodes().collect();
-            // List live replicas first: during an election they accept commands and hold them until there is a leader.
-            nodes.sort_by_cached_key(|node| (!locator.is_up(*node), Some(*node) != leader));
-            let nodes = nodes.into_iter().map(|node| node.0).collect();
-            (first_slot(shard) < end).then(|| ShardSlots { slots: first_slot(shard)..=end - 1, nodes })
-        };
-        Ok(shards.iter().zip(ends).filter_map(slots).collect())
+        Ok(self.redis.slots(space.id))
+    }
+
+    fn known_slots(&self) -> Vec<ShardSlots> {
+        self.redis.databases.space(keyspace(0)).map(|space| self.redis.slots(space.id)).unwrap_or_default()
+    }
+
+    fn has_lost_slot_maps(&self) -> bool {
+        let shared = self.redis.shared();
+        let view = shared.view.load();
+        // A slot map needs database 0. Version 0 means that the cached catalog was not readable.
+        shared.is_restart && (view.version() == 0 || view.keyspace(&keyspace(0)).is_some())
+    }
+
+    fn other_nodes(&self) -> Vec<u64> {
+        let shared = self.redis.shared();
+        let view = shared.view.load();
+        view.catalog().nodes.iter().map(|node| node.node_id).filter(|node| *node != shared.node().0).collect()
     }
 
     fn leader(&self, slot: Slot) -> Option<u64> {

@@ -76,6 +76,8 @@ pub struct NodeShared {
     pub config: Arc<Config>,
     /// When this process began.
     pub started: Instant,
+    /// Whether an earlier process has run as this node.
+    pub is_restart: bool,
     /// When this node last started after a crash, in Unix milliseconds, oldest first.
     pub unclean_restarts_ms: Vec<u64>,
     /// The catalog as this node knows it.

@@ -163,6 +163,7 @@ impl Node {
             cancel: &cancel,
         };
         let is_new = identity.stage == Stage::Joining;
+        let is_restart = identity.stage == Stage::Member;
         let mut early = early;
         if is_new {
             identity = entry.begin(identity, &directory, early.take()).await?;
@@ -187,7 +188,7 @@ impl Node {
         let peer_directory =
             PeerDirectory { current: Arc::clone(&current), address_book: Arc::clone(peers.address_book()) };
         let transport = transport(&identity, &config, &keyring, past, peer_directory, &clock, &raft_metrics);
-        if !is_new && identity.stage == Stage::Member {
+        if is_restart {
             entry.rejoin(&identity, &transport, early).await?;
         }
         let Engines { log, data } = engines;
@@ -235,6 +236,7 @@ impl Node {
             identity,
             config,
             started,
+            is_restart,
             view: Arc::clone(current.view()),
             current,
             leaders,
