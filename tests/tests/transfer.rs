@@ -3,6 +3,7 @@
 mod export_import;
 pub(crate) mod ingestion;
 mod mirror;
+mod mirror_last_copy;
 mod mirror_rows;
 mod replicate;
 mod replicate_end;

@@ -8,8 +8,9 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use kv_client::latest::changefeed::{BARRIER_LIFETIME_MIN, ChangeFeed, Resolved};
-use kv_client::latest::data::KeyChange;
+use kv_client::latest::data::{KeyChange, WatchStarted};
 use kv_client::{Keyspace, Result, TakeSnapshot, Timestamp, WatchPosition};
 use prost::Message;
 use tokio::time::Instant;
@@ -60,6 +61,18 @@ impl Checkpoint {
     #[must_use]
     pub fn with_all_up_to(self, reached: Timestamp) -> Self {
         Self { reached, ..self }
+    }
+
+    /// Returns whether another cluster or generation of the keyspace issued `other`. False if a position does not say,
+    /// as below feature level 11 (ADR 0053).
+    pub(crate) fn has_other_origin(&self, other: &Self) -> bool {
+        self.origin().zip(other.origin()).is_some_and(|(own, other)| own != other)
+    }
+
+    /// The start of the position's marker, which is the part with the highest timestamp.
+    fn origin(&self) -> Option<Bytes> {
+        let parts = WatchStarted::decode(self.position.to_bytes().as_slice()).ok()?.positions;
+        parts.into_iter().find(|part| part.place == Timestamp::MAX.0).map(|marker| marker.start)
     }
 
     /// Encodes the checkpoint, to be stored with the copied data.
@@ -247,7 +260,7 @@ impl std::fmt::Debug for Feed {
 
 #[cfg(test)]
 mod tests {
-    use kv_client::latest::data::{KeyValue, WatchPosition as PositionOfRange, WatchStarted};
+    use kv_client::latest::data::{KeyValue, WatchPosition as PositionOfRange};
 
     use super::*;
 

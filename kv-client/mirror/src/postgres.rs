@@ -1,17 +1,20 @@
 //! Mirrors a keyspace into a PostgreSQL table (change data capture).
 //!
-//! The initial copy scans all keys while it applies concurrent changes, and skips scanned keys that have changed. It
-//! therefore needs no pinned snapshot, however long it takes.
-//!
-//! Invariants: a reader of the table sees the keyspace as of one timestamp, which only advances. The only exceptions
-//! are keys that PostgreSQL cannot store, which are reported.
+//! Invariants:
+//! - a reader of the table sees the keyspace as of one timestamp, which only advances. The only exceptions are keys that
+//!   PostgreSQL cannot store, which are reported;
+//! - the table may be the last copy of a keyspace. No row changes while a recovery from the table is unfinished, and an
+//!   empty successor of the keyspace does not empty the table.
 //!
 //! Not here: retrying after a failure (kvctl).
 
 #[doc(hidden)]
 pub mod fuzzing;
+mod copy;
 mod table;
 mod reader;
+mod recovery;
+mod binding;
 mod server;
 mod session;
 mod tls;
@@ -22,31 +25,27 @@ mod strings;
 mod name;
 mod error;
 
-use std::collections::HashSet;
 use std::convert::Infallible;
-use std::pin::pin;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::{Stream, TryStreamExt as _, stream};
-use kv_client::latest::bulk::Limiter;
-use kv_client::latest::data::{KeyChange, KeyValue};
-use kv_client::{Keyspace, Timestamp};
+use futures::TryStreamExt as _;
+use kv_client::{Keyspace, ServiceError, Timestamp};
 use tokio::time::sleep;
 
+use self::copy::{FullCopy, KeyFilter};
+use self::recovery::Marker;
 use self::table::{Source, Table};
 use crate::feed::{Checkpoint, Feed};
 
+pub use self::binding::TableBinding;
 pub use self::error::{Result, TableError};
 pub use self::name::{NoTableName, TableName};
 pub use self::reader::{Cell, Column, Field, MirrorColumns, MirroredEntry, TableReader};
+pub use self::recovery::Recovery;
 pub use self::row::{KEY_TEXT_MAX, Values};
 pub use self::server::Server;
 pub use self::strings::LONG_STRING;
 pub use self::table::{Counts, Rejection};
-
-/// As many small entries as fit into one response.
-const PAGE_ENTRIES: usize = 5000;
 
 /// How often a waiting process tries to take the table's lock.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -105,6 +104,19 @@ impl Mirror {
     /// # Errors
     /// As [`Mirror::follow`].
     pub async fn follow_reporting(&self, report: impl Fn(MirrorEvent), warn: impl Fn(Warning)) -> Result<Infallible> {
+        self.follow_bound(&TableBinding::default(), report, warn).await
+    }
+
+    /// Like [`Mirror::follow_reporting`], and writes only the table of the first call with this `binding`.
+    ///
+    /// # Errors
+    /// As [`Mirror::follow`], or if that table has been renamed or dropped.
+    pub async fn follow_bound(
+        &self,
+        binding: &TableBinding,
+        report: impl Fn(MirrorEvent),
+        warn: impl Fn(Warning),
+    ) -> Result<Infallible> {
         let rejected = |rejection| warn(Warning::Rejected(rejection));
         let routes = self.keyspace.routes().await?;
         let cluster = routes.cluster_id().to_owned();
@@ -112,7 +124,7 @@ impl Mirror {
         let source = Source { cluster, keyspace, id: routes.keyspace() };
         let mut session = self.server.connect().await?;
         session.warnings.drain(..).map(Warning::Connection).for_each(&warn);
-        let mut table = Table::open(session, &self.table, &source, self.values).await?;
+        let mut table = Table::open(session, &self.table, binding, &source, self.values).await?;
         let mut waits = false;
         while !table.lock().await? {
             if !std::mem::replace(&mut waits, true) {
@@ -121,12 +133,17 @@ impl Mirror {
             sleep(LOCK_POLL_INTERVAL).await;
         }
         let mut checkpoint = table.checkpoint(&source).await?;
-        if checkpoint.is_none() && table.has_rows_of_predecessor(&source).await? {
-            self.refuse_empty_keyspace().await?;
+        let marker = table.recovery_marker(&self.keyspace).await?;
+        if marker.exists().await? {
+            // Truncating the table abandons its recovery.
+            if table.has_rows().await? || marker.delete().await.is_err() {
+                return Err(marker.unfinished());
+            }
+            checkpoint = None;
         }
         self.check_all_shards().await?;
         loop {
-            match self.replicate(&mut table, &source, checkpoint.take(), &report, &rejected).await {
+            match self.replicate(&mut table, &source, &marker, checkpoint.take(), &report, &rejected).await {
                 Err(TableError::Cluster(error)) if error.is_position_collected() => {
                     table.roll_back().await?;
                     self.check_all_shards().await?;
@@ -137,22 +154,44 @@ impl Mirror {
                     table.isolates_rows = true;
                     checkpoint = table.checkpoint(&source).await?;
                 }
+                // A successor refuses the feed's position as an invalid request.
+                Err(TableError::Cluster(error)) if matches!(error.service(), Some(ServiceError::Invalid { .. })) => {
+                    let is_replaced = self.keyspace.routes().await?.keyspace() != source.id;
+                    return Err(if is_replaced { replaced(&source) } else { TableError::Cluster(error) });
+                }
                 ended => return ended,
             }
         }
     }
 
     /// Keeps a keyspace that was just created again from emptying the table, which may be the last copy of its data.
-    async fn refuse_empty_keyspace(&self) -> Result<()> {
+    /// `start` is a current checkpoint. It tells apart the keyspaces named `default`, which all have the same id.
+    async fn refuse_empty_successor(&self, table: &Table, source: &Source, start: &Checkpoint) -> Result<()> {
+        let what = if !table.has_id_of(source) {
+            "and the table has the rows of the deleted one"
+        } else if table.last_checkpoint().is_some_and(|last| last.has_other_origin(start)) {
+            "or a recovery of the cluster has lost its keys, and the table has the earlier rows"
+        } else {
+            return Ok(());
+        };
         let first: Vec<_> = self.keyspace.scan().keys_only().limit(1).stream().try_collect().await?;
-        if !first.is_empty() {
+        if !first.is_empty() || !table.has_rows().await? {
             return Ok(());
         }
-        let name = self.keyspace.name();
         Err(TableError::refused(
-            format!("keyspace {name} was created again and is empty, and the table has the rows of the deleted one"),
+            format!("keyspace {} was created again and is empty, {what}", source.keyspace),
             "import the table or write the new keys first; to discard the rows, run TRUNCATE on the table",
         ))
+    }
+
+    /// Fails, for the caller to start again, unless the name still means the keyspace with which a copy began. Reads
+    /// go by name, so they succeed in a successor.
+    async fn check_not_replaced(&self, source: &Source, start: &Checkpoint) -> Result<()> {
+        let now = Checkpoint::now(&self.keyspace).await?;
+        if now.has_other_origin(start) || self.keyspace.routes().await?.keyspace() != source.id {
+            return Err(replaced(source));
+        }
+        Ok(())
     }
 
     /// Fails unless every shard accepts writes. Unreachable nodes may still have changes that the reachable ones lack.
@@ -165,92 +204,46 @@ impl Mirror {
         &self,
         table: &mut Table,
         source: &Source,
+        marker: &Marker,
         checkpoint: Option<Checkpoint>,
         report: &impl Fn(MirrorEvent),
         rejected: &impl Fn(Rejection),
     ) -> Result<Infallible> {
-        let is_redis = self.keyspace.holds_redis_rows().await?;
+        let filter = KeyFilter { is_redis: self.keyspace.holds_redis_rows().await?, rejected };
         let mut feed = match checkpoint {
             Some(checkpoint) => Feed::open(self.keyspace.clone(), checkpoint, self.interval).await?,
-            None => self.copy(table, report, rejected).await?,
+            None => {
+                let start = Checkpoint::now(&self.keyspace).await?;
+                self.refuse_empty_successor(table, source, &start).await?;
+                // If the keys that were just found are an import's, its marker came before them.
+                marker.check_absent().await?;
+                let mut feed = Feed::open(self.keyspace.clone(), start.clone(), self.interval).await?;
+                let progress = |counts| report(MirrorEvent::Copies(counts));
+                FullCopy::new(table, &mut feed, &filter, progress).run(&self.keyspace).await?;
+                self.check_not_replaced(source, &start).await?;
+                feed
+            }
         };
         loop {
             let window = feed.next().await?;
-            let changes = mirrored(window.changes, is_redis, rejected);
+            let changes = filter.changes(window.changes);
             if !changes.is_empty() {
                 table.change(&changes).await?;
                 table.rejections.drain(..).for_each(rejected);
             }
             // An incomplete window stays uncommitted until a complete one follows.
             if window.is_whole {
+                if table.has_writes {
+                    marker.check_absent().await?;
+                }
                 table.save(&window.place, source).await?;
                 report(MirrorEvent::Reached(window.place.reached, table.counts));
             }
         }
     }
-
-    /// Copies all keys, uncommitted. The next complete window of the returned feed makes them a consistent snapshot.
-    async fn copy(
-        &self,
-        table: &mut Table,
-        report: &impl Fn(MirrorEvent),
-        rejected: &impl Fn(Rejection),
-    ) -> Result<Feed> {
-        let is_redis = self.keyspace.holds_redis_rows().await?;
-        // Clear the table before opening the feed: changes that go unread for long may be compacted.
-        table.clear().await?;
-        let checkpoint = Checkpoint::now(&self.keyspace).await?;
-        let mut feed = Feed::open(self.keyspace.clone(), checkpoint, self.interval).await?;
-        let mut pages = pin!(self.pages());
-        let mut changed = HashSet::new();
-        loop {
-            tokio::select! {
-                window = feed.next() => {
-                    let changes = mirrored(window?.changes, is_redis, rejected);
-                    table.change(&changes).await?;
-                    changed.extend(changes.into_iter().filter_map(key));
-                }
-                page = pages.try_next() => {
-                    let Some(mut page) = page? else { break };
-                    if is_redis {
-                        page.iter().filter_map(rejection).for_each(rejected);
-                        page = page.into_iter().filter_map(strings::entry).collect();
-                    }
-                    table.put(page.iter().filter(|entry| !changed.contains(&entry.key))).await?;
-                }
-            }
-            table.rejections.drain(..).for_each(rejected);
-            report(MirrorEvent::Copies(table.counts));
-        }
-        feed.hurry();
-        Ok(feed)
-    }
-
-    fn pages(&self) -> impl Stream<Item = kv_client::Result<Vec<KeyValue>>> + '_ {
-        let first = (Limiter::for_keyspace(&self.keyspace), Some(None));
-        stream::try_unfold(first, move |(limiter, cursor): (Limiter, _)| async move {
-            let Some(cursor) = cursor else { return Ok(None) };
-            let (entries, next) = limiter.read_page(&self.keyspace.scan(), PAGE_ENTRIES, cursor).await?;
-            Ok(Some((entries, (limiter, next.map(Some)))))
-        })
-    }
 }
 
-/// The changes that concern the table.
-fn mirrored(changes: Vec<KeyChange>, is_redis: bool, rejected: &impl Fn(Rejection)) -> Vec<KeyChange> {
-    if !is_redis {
-        return changes;
-    }
-    changes.iter().filter_map(|change| rejection(change.entry.as_ref()?)).for_each(rejected);
-    changes.into_iter().filter_map(strings::change).collect()
-}
-
-/// Reports a Redis string that is stored in pages. Unlike a collection, the user expects it to have a row.
-fn rejection(entry: &KeyValue) -> Option<Rejection> {
-    let key = String::from_utf8_lossy(&strings::long_string_key(entry)?).into_owned();
-    Some(Rejection { key, cause: LONG_STRING.to_owned(), has_row: false })
-}
-
-fn key(change: KeyChange) -> Option<Bytes> {
-    change.entry.map(|entry| entry.key)
+/// A transient error, because the next attempt decides whether to follow the new keyspace.
+fn replaced(source: &Source) -> TableError {
+    TableError::unavailable(format!("keyspace {} was replaced while it was being mirrored", source.keyspace))
 }

@@ -11,6 +11,9 @@ use tonic::Code;
 /// matches.
 const TRY_LATER: &str = "check that the server is running and reachable, and try again";
 
+/// Like [`TRY_LATER`], for a mirror that waits for a recovery from its table.
+pub(super) const FINISH_RECOVERY: &str = "finish or abandon the import; the mirror can then continue";
+
 /// PgBouncer gives all its errors the code of a protocol violation. Those that contain one of these texts are
 /// permanent.
 const POOLER_REFUSALS: [&str; 7] = [
@@ -81,7 +84,7 @@ impl TableError {
         Self::Refused { why: why.into(), advice: advice.into() }
     }
 
-    /// No server can be used for now.
+    /// The operation is not possible for now, as when no server can be used.
     pub(super) fn unavailable(why: String) -> Self {
         Self::refused(why, TRY_LATER)
     }
@@ -136,8 +139,14 @@ impl TableError {
                 None => error.is_closed() || is_of_the_network(error),
             },
             Self::Overtaken => true,
-            Self::Refused { advice, .. } => advice == TRY_LATER,
+            Self::Refused { advice, .. } => advice == TRY_LATER || advice == FINISH_RECOVERY,
         }
+    }
+
+    /// Returns whether a mirror waits for an import of its table. If that import has stopped, an operator must act.
+    #[must_use]
+    pub fn is_recovery_unfinished(&self) -> bool {
+        matches!(self, Self::Refused { advice, .. } if advice == FINISH_RECOVERY)
     }
 
     /// The released name of [`Self::is_transient`].

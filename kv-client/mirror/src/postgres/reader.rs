@@ -9,12 +9,14 @@
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use kv_client::Keyspace;
 use kv_proto::etcd::VALUE_BYTES_MAX;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::error::{Result, TableError};
 use super::name::TableName;
+use super::recovery::Recovery;
 use super::server::Server;
 use super::session::Session;
 
@@ -174,6 +176,15 @@ impl TableReader {
     #[must_use]
     pub fn columns(&self) -> &[Column] {
         &self.columns
+    }
+
+    /// The recoveries that an import into `keyspace` amounts to: one if the table, or a table behind the view, may be
+    /// that keyspace's mirror.
+    ///
+    /// # Errors
+    /// If the connection fails.
+    pub async fn recoveries(&self, keyspace: &Keyspace) -> Result<Vec<Recovery>> {
+        Recovery::find(&self.session.client, &self.name, keyspace).await
     }
 
     /// Streams all rows, each with one cell per field.

@@ -2,22 +2,24 @@
 //!
 //! Invariants:
 //! - only tables that a mirror created are written, and only by the process that holds the table's advisory lock;
+//! - the table is identified by its OID (`binding`);
 //! - rows and their checkpoint are committed together;
 //! - no session state is used through a pooler: statements are unnamed, and the lock belongs to a transaction.
 //!
 //! Not here: converting entries to rows (`row`); when to write and commit (`postgres`).
 
-use std::borrow::Cow;
 use std::ops::Range;
 
 use kv_client::latest::data::{KeyChange, KeyValue};
-use kv_client::{KeyspaceId, Timestamp};
+use kv_client::{Keyspace, KeyspaceId, Timestamp};
 use kv_proto::timestamp::now_ms;
 use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::types::{ToSql, Type};
 
+use super::binding::{TableBinding, check_name};
 use super::error::{Result, TableError};
 use super::name::TableName;
+use super::recovery::Marker;
 use super::row::{Rows, Values};
 use super::session::Session;
 use crate::feed::Checkpoint;
@@ -79,6 +81,8 @@ pub(crate) struct Table {
     oid: u32,
     values: Values,
     is_in_transaction: bool,
+    /// Whether the open transaction may have changed rows.
+    pub(crate) has_writes: bool,
     /// Whether rows are written under savepoints. It is off until a row is refused, because a transaction with more
     /// than 64 savepoints slows down all other sessions of the server.
     pub(crate) isolates_rows: bool,
@@ -86,14 +90,17 @@ pub(crate) struct Table {
     pub(crate) rejections: Vec<Rejection>,
     /// The encoded checkpoint as last read or written.
     checkpoint: Option<Vec<u8>>,
+    /// The id of the keyspace that the checkpoint belongs to.
+    keyspace_id: i64,
     pub(crate) counts: Counts,
 }
 
 impl Table {
-    /// Opens the table, creating it if it does not exist.
+    /// Opens the table, creating it if it does not exist and none is bound.
     pub(crate) async fn open(
         session: Session,
         name: &TableName,
+        binding: &TableBinding,
         source: &Source,
         values: Option<Values>,
     ) -> Result<Self> {
@@ -109,6 +116,7 @@ impl Table {
         }
         // The lock keeps two mirrors that start together from both creating the tables.
         client.batch_execute(&format!("{}; SELECT pg_advisory_xact_lock({LOCK})", session.begin(ISOLATION))).await?;
+        binding.check(client, &name).await?;
         let number = "SELECT to_regclass($1)::oid";
         if client.query_typed_one(number, &[(&mirrors, Type::TEXT)]).await?.get::<_, Option<u32>>(0).is_none() {
             client.batch_execute(&create_mirrors(&mirrors)).await?;
@@ -143,7 +151,9 @@ impl Table {
                 "choose another table with --table, or drop this one to have it recreated",
             ));
         }
+        binding.check(client, &name).await?;
         client.batch_execute("COMMIT").await?;
+        binding.bind(oid);
         Ok(Self {
             session,
             name,
@@ -151,9 +161,11 @@ impl Table {
             oid,
             values: found,
             is_in_transaction: false,
+            has_writes: false,
             isolates_rows: false,
             rejections: Vec::new(),
             checkpoint: None,
+            keyspace_id: i64::from(source.id.0),
             counts: Counts::default(),
         })
     }
@@ -192,6 +204,7 @@ impl Table {
 
     /// Ends the transaction with `COMMIT` or `ROLLBACK`, and keeps the table's lock.
     async fn end(&mut self, command: &str) -> Result<()> {
+        self.has_writes = false;
         if self.session.is_pooled {
             return if self.lock_transaction(command).await? { Ok(()) } else { Err(TableError::Overtaken) };
         }
@@ -201,30 +214,48 @@ impl Table {
 
     /// Reads the stored checkpoint. Returns `None` if the keyspace needs a full copy.
     pub(crate) async fn checkpoint(&mut self, source: &Source) -> Result<Option<Checkpoint>> {
+        self.check_name().await?;
         let query = format!("SELECT place, keyspace_id FROM {} WHERE mirror = $1", self.mirrors);
         let Some(row) = self.session.client.query_typed_opt(&query, &[(&self.oid, Type::OID)]).await? else {
             return Err(TableError::refused(format!("table {} no longer exists", self.name), ""));
         };
         self.checkpoint = row.get(0);
-        // Another keyspace may have the name by now.
-        let is_same = row.get::<_, i64>(1) == i64::from(source.id.0);
-        Ok(self.checkpoint.as_deref().filter(|_| is_same).and_then(Checkpoint::from_bytes))
+        self.keyspace_id = row.get(1);
+        Ok(self.last_checkpoint().filter(|_| self.has_id_of(source)))
     }
 
-    /// Returns whether the table has rows of a deleted keyspace, whose name `source` has now.
-    pub(crate) async fn has_rows_of_predecessor(&self, source: &Source) -> Result<bool> {
-        let Self { name, mirrors, .. } = self;
-        let query =
-            format!("SELECT FROM {mirrors} WHERE mirror = $1 AND keyspace_id <> $2 AND EXISTS (SELECT FROM {name})");
-        let id = i64::from(source.id.0);
-        Ok(self.session.client.query_typed_opt(&query, &[(&self.oid, Type::OID), (&id, Type::INT8)]).await?.is_some())
+    /// The checkpoint as last read or written, which may be of an earlier keyspace of this name.
+    pub(crate) fn last_checkpoint(&self) -> Option<Checkpoint> {
+        self.checkpoint.as_deref().and_then(Checkpoint::from_bytes)
     }
 
-    /// Deletes all rows. Readers do not see this until the next checkpoint is saved.
-    pub(crate) async fn clear(&mut self) -> Result<()> {
-        self.begin().await?;
-        self.session.client.batch_execute(&format!("DELETE FROM {}", self.name)).await?;
-        Ok(())
+    /// Returns whether the committed rows are of a keyspace with the id of `source`.
+    pub(crate) fn has_id_of(&self, source: &Source) -> bool {
+        self.keyspace_id == i64::from(source.id.0)
+    }
+
+    /// Returns the marker that a recovery from this table writes to `keyspace`.
+    pub(super) async fn recovery_marker(&self, keyspace: &Keyspace) -> Result<Marker> {
+        let row = self.session.client.query_typed_one("SELECT current_database()::text", &[]).await?;
+        Ok(Marker::new(keyspace, row.try_get(0)?, self.oid, self.name.clone()))
+    }
+
+    pub(crate) async fn has_rows(&self) -> Result<bool> {
+        Ok(!self.keys_after(None, 1).await?.is_empty())
+    }
+
+    /// Returns the next values of the column `key`, in order.
+    pub(crate) async fn keys_after(&self, after: Option<&str>, limit: usize) -> Result<Vec<String>> {
+        let query = format!("SELECT key FROM {} WHERE $1 IS NULL OR key > $1 ORDER BY key LIMIT {limit}", self.name);
+        self.check_name().await?;
+        let rows = self.session.client.query_typed(&query, &[(&after, Type::TEXT)]).await?;
+        rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
+    }
+
+    /// Deletes the rows that have these values in the column `key`.
+    pub(crate) async fn delete_rows(&mut self, keys: &[&str]) -> Result<()> {
+        self.begin_writes().await?;
+        self.delete(keys).await
     }
 
     /// Discards all writes since the last checkpoint.
@@ -243,7 +274,7 @@ impl Table {
     }
 
     async fn apply(&mut self, rows: &Rows<'_>) -> Result<()> {
-        self.begin().await?;
+        self.begin_writes().await?;
         if self.isolates_rows {
             // A deferred constraint would fail the commit, where no row can be singled out.
             self.session.client.batch_execute("SET CONSTRAINTS ALL IMMEDIATE").await?;
@@ -260,7 +291,7 @@ impl Table {
         Ok(())
     }
 
-    async fn delete(&self, keys: &[Cow<'_, str>]) -> Result<()> {
+    async fn delete(&self, keys: &[impl ToSql + Sync]) -> Result<()> {
         if !keys.is_empty() {
             self.session.client.execute_typed(&delete(&self.name), &[(&keys, Type::TEXT_ARRAY)]).await?;
         }
@@ -354,9 +385,23 @@ impl Table {
         Ok(())
     }
 
+    /// Checks the name before the first write of a transaction, so that another table is not even locked.
+    async fn begin_writes(&mut self) -> Result<()> {
+        self.begin().await?;
+        if !std::mem::replace(&mut self.has_writes, true) {
+            self.check_name().await?;
+        }
+        Ok(())
+    }
+
+    async fn check_name(&self) -> Result<()> {
+        check_name(&self.session.client, &self.name, self.oid).await
+    }
+
     /// Commits all writes together with their checkpoint.
     pub(crate) async fn save(&mut self, checkpoint: &Checkpoint, source: &Source) -> Result<()> {
         self.begin().await?;
+        self.check_name().await?;
         let new = checkpoint.to_bytes();
         let save = format!(
             "UPDATE {} SET place = $2, reached = to_timestamp($3::int8 / 1000.0), keyspace_id = $4
@@ -378,6 +423,7 @@ impl Table {
         }
         self.end("COMMIT").await?;
         self.checkpoint = Some(new);
+        self.keyspace_id = id;
         Ok(())
     }
 }

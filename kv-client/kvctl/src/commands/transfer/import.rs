@@ -211,7 +211,10 @@ impl Context {
             let origin =
                 SourceInfo { locator, text_bytes: None, file_bytes: None, skips_invalid: true, can_resume: false };
             let chosen = args.chosen.clone();
-            return self.load(args, origin, move |sink| table.read(&chosen, encodings, sink).map(LeftOut::from)).await;
+            let table = table.with_destination((!args.dry_run).then(|| self.here()));
+            let source = table.clone();
+            let read = move |sink: &mut Sink| source.read(&chosen, encodings, sink).map(LeftOut::from);
+            return table.finish(self, self.load(args, origin, read).await?).await;
         }
         source::refuse_unknown_url(&args.file)?;
         if args.databases.is_for_file()? {

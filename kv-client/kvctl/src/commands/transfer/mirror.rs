@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use kv_mirror::postgres::{
-    Counts, KEY_TEXT_MAX, Mirror, MirrorEvent, Rejection, Server, TableError, TableName, Values, Warning,
+    Counts, KEY_TEXT_MAX, Mirror, MirrorEvent, Rejection, Server, TableBinding, TableError, TableName, Values, Warning,
 };
 use kv_view::human;
 use serde_json::json;
@@ -110,10 +110,11 @@ impl Context {
             raw_keys: Cell::default(),
             shown_warnings: RefCell::default(),
         };
+        let binding = TableBinding::default();
         let follow = async {
             loop {
                 let Err(error) = mirror
-                    .follow_reporting(|event| reporter.report(event), |warning| reporter.note_warning(warning))
+                    .follow_bound(&binding, |event| reporter.report(event), |warning| reporter.note_warning(warning))
                     .await;
                 if !error.is_transient() {
                     return Err(failed(&error));
@@ -222,10 +223,12 @@ impl MirrorReporter<'_> {
         }
     }
 
-    /// Reports an outage once, regardless of the number of retries.
+    /// Reports an outage once, regardless of the number of retries. An unfinished recovery may need an operator, so
+    /// it is reported even after another error.
     fn note_error(&self, error: &TableError) {
         let text = error.to_string();
-        if self.last_error.replace(Some(text.clone())).is_none() {
+        let last = self.last_error.replace(Some(text.clone()));
+        if last.is_none_or(|last| last != text && error.is_recovery_unfinished()) {
             self.warn(&format!("retrying after an error: {text}"));
         }
     }

@@ -5,12 +5,14 @@
 //! Not here: the connection and the queries (kv-mirror, `postgres`), which columns make an entry (columns).
 
 use std::pin::pin;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
+use kv_client::Keyspace;
 use kv_mirror::postgres::{
-    Cell, Column, Field, MirrorColumns, MirroredEntry, Server, TableError, TableName, TableReader,
+    Cell, Column, Field, MirrorColumns, MirroredEntry, Recovery, Server, TableError, TableName, TableReader,
 };
 use kv_proto::limits::VALUE_BYTES_MAX;
 use kv_proto::redis_rows::TYPED;
@@ -22,8 +24,9 @@ use super::columns::Columns;
 use super::record::{Record, RuntimeBridge, Sink};
 use super::selection::{ColumnArgs, UnusedNames};
 use super::skipped::with_key;
+use crate::context::Context;
 use crate::io::batch_format::Encodings;
-use crate::io::exit::Failure;
+use crate::io::exit::{Exit, Explain as _, Failure};
 
 /// How long the server may take to send the next row. A view may compute for minutes before its first row.
 const ROW_TIMEOUT: Duration = Duration::from_secs(600);
@@ -36,11 +39,15 @@ pub(super) fn is_url(text: &str) -> bool {
     ["postgres://", "postgresql://"].iter().any(|scheme| text.starts_with(scheme))
 }
 
-/// A table to import.
+/// A table to import. Clones share the recoveries that [`Table::read`] has begun.
+#[derive(Clone)]
 pub(super) struct Table {
     server: Server,
     name: TableName,
     is_for_redis: bool,
+    /// The keyspace that is written; `None` in a dry run.
+    destination: Option<Keyspace>,
+    begun: Arc<OnceLock<Vec<Recovery>>>,
 }
 
 impl Table {
@@ -51,12 +58,53 @@ impl Table {
             None => TableName::new(keyspace),
         };
         let server = Server::read(url, |name| std::env::var(name).ok()).map_err(|error| failure(&error))?;
-        Ok(Self { server, name, is_for_redis: false })
+        Ok(Self { server, name, is_for_redis: false, destination: None, begun: Arc::default() })
     }
 
     /// Sets whether the destination holds Redis rows.
     pub(super) fn for_redis(self, is_for_redis: bool) -> Self {
         Self { is_for_redis, ..self }
+    }
+
+    /// Sets the keyspace that is written. If the table is its mirror, the mirror waits until [`Table::finish`].
+    pub(super) fn with_destination(self, destination: Option<Keyspace>) -> Self {
+        Self { destination, ..self }
+    }
+
+    /// Marks the keyspace, after the first row has been read and before it is written.
+    fn begin_recoveries(&self, recoveries: &[Recovery], sink: &mut Sink) -> Result<(), Failure> {
+        for recovery in recoveries {
+            match wait(&sink.bridge(), recovery.begin()) {
+                Err(failure) if failure.is_access_denied() && !failure.is_unauthenticated() => {
+                    sink.warn(
+                        "the user may not write the whole keyspace, so a mirror of this keyspace does not \
+                         wait for the import: stop it until the import has succeeded",
+                    );
+                    return Ok(());
+                }
+                result => result?,
+            }
+        }
+        self.begun.get_or_init(|| recoveries.to_vec());
+        Ok(())
+    }
+
+    /// Lets the mirror continue after an import that ended with `exit`, unless the table has rows that were skipped.
+    pub(super) async fn finish(&self, context: &Context, exit: Exit) -> Result<Exit, Failure> {
+        for recovery in self.begun.get().into_iter().flatten() {
+            let command = recovery.abandon_command();
+            if exit == Exit::Ok {
+                let advice =
+                    format!("all rows were imported, but a mirror of this keyspace waits until you run {command}");
+                recovery.finish().await.map_err(|error| error.write("end the recovery").advise(advice))?;
+            } else {
+                context.output.note(&format!(
+                    "a mirror of this keyspace leaves the table alone, so that you can save the skipped rows; then run \
+                     {command}"
+                ));
+            }
+        }
+        Ok(exit)
     }
 
     /// Returns the name for messages.
@@ -78,6 +126,10 @@ impl Table {
         for warning in reader.warnings() {
             sink.warn(warning);
         }
+        let recoveries = match &self.destination {
+            Some(keyspace) => wait(&sink.bridge(), reader.recoveries(keyspace))?,
+            None => Vec::new(),
+        };
         match MirrorColumns::find(reader.columns()).filter(|_| chosen.key_column.is_none()) {
             Some(_) if chosen.expiry_column.is_some() => {
                 Err(Failure::usage("--expiry-column does not apply to the table of a mirror")
@@ -86,15 +138,16 @@ impl Table {
             Some(columns) => {
                 let others = reader.columns().iter().map(Column::name).filter(|name| !MIRROR_COLUMNS.contains(name));
                 UnusedNames::new(chosen, "column").report(others, sink);
-                self.read_mirror(&reader, columns, sink)
+                self.read_mirror(&reader, &recoveries, columns, sink)
             }
-            None => self.read_columns(&reader, chosen, encodings, sink).map(|()| Vec::new()),
+            None => self.read_columns(&reader, &recoveries, chosen, encodings, sink).map(|()| Vec::new()),
         }
     }
 
     fn read_mirror(
         &self,
         reader: &TableReader,
+        recoveries: &[Recovery],
         columns: MirrorColumns<'_>,
         sink: &mut Sink,
     ) -> Result<Vec<String>, Failure> {
@@ -107,6 +160,9 @@ impl Table {
         let mut internal = 0_u64;
         while let Some(MirroredEntry { key, value, expires_ms }) = wait(&bridge, entries.try_next())? {
             position += 1;
+            if position == 1 {
+                self.begin_recoveries(recoveries, sink)?;
+            }
             let record = match value_of(value) {
                 Ok(value) => Ok(Record { position, key, value, expires_ms }),
                 Err(why) => Err(with_key(&key, &why)),
@@ -124,6 +180,7 @@ impl Table {
     fn read_columns(
         &self,
         reader: &TableReader,
+        recoveries: &[Recovery],
         chosen: &ColumnArgs,
         encodings: Encodings,
         sink: &mut Sink,
@@ -143,6 +200,9 @@ impl Table {
         let mut position = 0;
         while let Some(cells) = wait(&bridge, rows.try_next())? {
             position += 1;
+            if position == 1 {
+                self.begin_recoveries(recoveries, sink)?;
+            }
             let row = Row { selected: &selected, cells };
             sink.put(position, row.record(position, &columns, encodings).map(|record| self.escaped(record)))?;
         }
@@ -219,7 +279,9 @@ fn wait<T>(bridge: &RuntimeBridge, response: impl Future<Output = Result<T, Tabl
 }
 
 fn failure(error: &TableError) -> Failure {
-    if error.is_transient() {
+    if let TableError::Cluster(error) = error {
+        error.write("import")
+    } else if error.is_transient() {
         Failure::unavailable(error.to_string())
     } else if let TableError::Refused { why, advice } = error {
         Failure::no("REFUSED", why).advise(advice)
