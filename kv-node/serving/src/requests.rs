@@ -119,7 +119,7 @@ trait Kind {
         None
     }
 
-    /// Returns the minimum feature level at which the request may enter the Raft log.
+    /// Returns the minimum feature level at which the request may be served.
     fn level(&self) -> u32 {
         FIRST
     }
@@ -410,7 +410,7 @@ fn key_writes(request: &Request) -> impl Iterator<Item = KeyWrite<'_>> {
     kind(request).write().map(Write::key_writes).unwrap_or_default().all()
 }
 
-/// Returns the minimum feature level at which the request may enter the Raft log.
+/// Returns the minimum feature level at which the request may be served.
 #[must_use]
 pub fn level(request: &Request) -> u32 {
     let own = kind(request).level();

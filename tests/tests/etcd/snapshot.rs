@@ -7,6 +7,7 @@ use std::io::Cursor;
 use anyhow::{Result, ensure};
 use kv_dumps::etcd::Reader;
 use kv_proto::etcd::LEASE_SECONDS_MAX;
+use kv_proto::levels::ETCD_COPIES;
 use kv_tests::cluster::Cluster;
 use kv_tests::open_metrics::Exposition;
 use kv_tests::{http, wait};
@@ -143,6 +144,20 @@ async fn a_node_without_a_replica_serves_a_snapshot() -> Result<()> {
     for node in 1..=3 {
         check_keys(save(&connect(&cluster, node).await?).await?, etcd.call(range("/")).await?)?;
     }
+    cluster.finish().await
+}
+
+/// An older leader cannot serve the read that makes the snapshot include every acknowledged write.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_is_refused_below_its_feature_level() -> Result<()> {
+    let mut cluster = Cluster::start(one_node()).await?;
+    cluster.node_mut(1).kill().await?;
+    cluster.node(1).wipe()?;
+    cluster.node_mut(1).set_known_level(Some(ETCD_COPIES - 1));
+    cluster.restart(1).await?;
+    let etcd = create(&cluster, "").await?;
+    let refusal = save(&etcd).await.err().map(|error| error.to_string());
+    ensure!(refusal.as_ref().is_some_and(|text| text.contains("kvctl upgrade finish")), "{refusal:?}");
     cluster.finish().await
 }
 

@@ -13,7 +13,7 @@ use kv_proto::pb::etcd::mvccpb::KeyValue;
 use kv_proto::pb::etcd::mvccpb::event::EventType;
 use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{Call, EventPosition, EventsRequest, Refusal, Reply, SnapshotIndex, SnapshotRead};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::window::RECORD_OVERHEAD_BYTES;
@@ -59,9 +59,9 @@ impl Source {
         let pin_id = rand::random_range(1..u64::MAX);
         let mut source = Self { header: shard.header(&nearest), shard, commit: 0, pin_id, renewed: Instant::now() };
         loop {
-            let reply = match timeout(LEADER_TIMEOUT, source.pin_last_commit()).await {
-                Ok(Ok(reply)) => reply,
-                Ok(Err(_)) | Err(_) => source.shard.follow_up(&call).await?,
+            let reply = match source.pin_last_commit().await? {
+                Some(reply) => reply,
+                None => source.shard.follow_up(&call).await?,
             };
             source.header = source.shard.header(&reply);
             source.commit = accepted(reply)?.snapshot.ok_or(Error::IncompleteReply)?.commit;
@@ -74,12 +74,23 @@ impl Source {
         }
     }
 
-    async fn pin_last_commit(&self) -> Result<Reply, Error> {
-        let linearizable = Kind::Snapshot(SnapshotRead::default()).into();
+    /// Returns `None` if the shard has no leader.
+    async fn pin_last_commit(&self) -> Result<Option<Reply>, Error> {
         // The pin has only one attempt, so this read waits for a leader first.
-        self.shard.follow_up(&linearizable).await?;
+        let Some(confirmed) = self.read_last_commit().await? else { return Ok(None) };
         self.change_pin(PinChange::Keep { since: 0, ttl_ms: PIN_TTL_MS }).await;
-        self.shard.follow_up(&linearizable).await
+        Ok(Some(self.read_last_commit().await?.unwrap_or(confirmed)))
+    }
+
+    /// Makes a linearizable read. Returns `None` if no leader serves it in time, and fails if a leader refuses it.
+    async fn read_last_commit(&self) -> Result<Option<Reply>, Error> {
+        let mut shard = self.shard.clone();
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        shard.limits.deadline = Some(shard.limits.deadline.map_or(deadline, |own| own.min(deadline)));
+        match shard.follow_up(&Kind::Snapshot(SnapshotRead::default()).into()).await {
+            Err(error) if error.is_transient() && error != Error::TooManyRequests => Ok(None),
+            reply => reply.map(Some),
+        }
     }
 
     fn change_pin(&self, change: PinChange) -> impl Future<Output = ()> + Send + use<> {

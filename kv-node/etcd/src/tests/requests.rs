@@ -269,3 +269,12 @@ async fn renewals_run_together_are_retried_and_keep_their_order() {
     assert!(renewed.unwrap().iter().map(|lease| lease.id).eq(1..=100));
     assert!(began.elapsed() < 5 * CALL_LATENCY);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_does_not_fall_back_to_the_nearest_replica_if_the_leader_refuses_it() {
+    let fixture = Fixture::new();
+    let refusal = ServiceError::Refused { why: "the leader refuses".into(), force: String::new() };
+    fixture.state().script = [Ok(Reply::default()), Err(refusal), Ok(Reply::default())].into();
+    let result = call::<SnapshotResponse>(&fixture, Method::Snapshot, &SnapshotRequest {}).await;
+    assert_eq!(result, Err(Error::Other(Code::FailedPrecondition, "the leader refuses".into())));
+}

@@ -81,6 +81,11 @@ impl Kind for ScanRequest {
     fn options(&self) -> Option<&ReadOptions> {
         self.read.as_ref()
     }
+
+    /// Older nodes also ignore a pattern and `page_bytes`, but clients apply the first, and the second is a hint.
+    fn level(&self) -> u32 {
+        if self.reverse || self.count_only { RANGE_CALLS } else { FIRST }
+    }
 }
 
 impl KindResponse for ScanResponse {
@@ -106,12 +111,6 @@ fn bytes_max(scan: &ScanRequest, is_etcd: bool) -> usize {
 /// Returns whether a page belongs to a single pass over a snapshot, as in a fast backup or an export.
 fn is_bulk_page(scan: &ScanRequest, at: Option<Timestamp>) -> bool {
     validate::header_of(&scan.header).maintenance && at.is_some() && entries_max(scan) >= BULK_PAGE_ENTRIES_MIN
-}
-
-/// Returns the feature level from which every node understands the scan's options.
-#[must_use]
-pub fn needed_level(scan: &ScanRequest) -> u32 {
-    if scan.reverse || scan.count_only { RANGE_CALLS } else { FIRST }
 }
 
 /// Validates a streaming scan and returns the timeout for each page.
@@ -159,7 +158,7 @@ pub(super) async fn read(
     from: &Bytes,
     call: &Call<'_>,
 ) -> Result<ScanResponse, ServiceError> {
-    call.check_level(needed_level(scan))?;
+    call.check_level(scan.level())?;
     let (mut page, at) = read_page(scan, bounds, from, call).await?;
     if call.has_expired(at, page.expires).await? {
         page = read_page(scan, bounds, from, call).await?.0;

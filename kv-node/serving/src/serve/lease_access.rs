@@ -30,7 +30,7 @@ use super::Server;
 use crate::requests::lease_access::{LeaseCheck, attached_keys, permit_operator, permit_user};
 use crate::requests::scan::page::counted;
 use crate::requests::scan::ranges::Bounds;
-use crate::requests::scan::{cursor, entries_max, needed_level};
+use crate::requests::scan::{cursor, entries_max};
 use crate::requests::{self, local};
 
 /// Leases that are read concurrently for one write.
@@ -99,7 +99,6 @@ impl Server {
         search: &mut LeaderSearch,
     ) -> Result<Response, ServiceError> {
         if let Request::Scan(scan) = request {
-            local::check_level(&self.shared, &self.shared.view.load(), needed_level(scan))?;
             let page = self.list(check, scan, space, deadline).await?;
             return Ok(Response::Scan(if scan.count_only { counted(page) } else { page }));
         }
