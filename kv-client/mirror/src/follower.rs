@@ -263,6 +263,8 @@ impl Replication<'_> {
             && !self.writer.copies_leases
             && self.writer.with_heartbeats(can_copy_leases(clusters.each_ref())).await??
         {
+            // A rollback of the comparison must not return to leases whose keys an earlier release has deleted.
+            self.writer.delete_leases().await?;
             let state = State { compared: Some(Bytes::new()), ..self.writer.state.clone() };
             self.writer.write(Vec::new(), state).await?;
             self.writer.copies_leases = true;

@@ -1,7 +1,7 @@
 //! The status of standby keyspaces, and failover: promoting a standby to accept writes without contacting its primary.
 //!
 //! Invariants: a standby that is not a consistent snapshot is rolled back to one, or is promoted only if the caller
-//! forces it.
+//! forces it. The leases of an etcd keyspace outlast a promotion only if they certainly have all their keys.
 //!
 //! Not here: a planned switchover, which loses no writes (`switch`).
 
@@ -172,6 +172,10 @@ pub async fn promote_with(client: &Client, standby: &Standby, options: PromoteOp
         return Err(MirrorError::refused(why, "check kvctl replicate status; --force promotes it anyway"));
     }
     if let Some(writer) = &mut writer {
+        // An earlier release has deleted the leased keys that it replicated, and an inconsistent copy may lack any key.
+        if !(writer.copies_leases && last.is_whole()) && is_etcd(client, name).await? {
+            writer.delete_leases().await?;
+        }
         writer.discard_undo_log().await?;
     }
     make_writable(client, &seen, link).await?;
@@ -187,6 +191,10 @@ pub async fn promote_with(client: &Client, standby: &Standby, options: PromoteOp
         return Err(MirrorError::refused(why, "check its data, which may include parts of transactions"));
     }
     Ok(last.state)
+}
+
+async fn is_etcd(client: &Client, name: &str) -> Result<bool> {
+    Ok(keyspaces(client).await?.iter().any(|keyspace| keyspace.name == name && keyspace.etcd.is_some()))
 }
 
 /// Makes a standby accept writes from all clients, provided that its link is still `link`.

@@ -12,9 +12,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
 use kv_client::latest::bulk::{KeyReader, Limiter};
 use kv_client::{Batch, BatchResult, Keyspace, Timestamp};
 use kv_proto::bookmark::ROLLBACK_SUFFIX;
+use kv_proto::ids::{LEASE_PREFIX, LeaseId};
 use kv_proto::timestamp::now_ms;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -42,6 +44,9 @@ const READ_KEYS_MAX: usize = 256;
 
 /// How many segments of the undo log one batch deletes.
 const DELETED_SEGMENTS_MAX: u32 = 256;
+
+/// How many leases one batch deletes.
+const DELETED_LEASES_MAX: usize = 1000;
 
 /// Writes to a standby keyspace until another process takes over.
 #[derive(Debug)]
@@ -271,6 +276,21 @@ impl FencedWriter {
         self.is_rolling_back = false;
         let place = self.state.place.clone().with_all_up_to(self.state.whole);
         Ok(State { compared: None, ..self.state.at(place) })
+    }
+
+    /// Deletes the leases of an etcd keyspace. The cluster deletes their keys once the keyspace opens.
+    pub(crate) async fn delete_leases(&mut self) -> Result<()> {
+        // A replicator that resumes must compare all keys, and the undo log would not bring the leases back.
+        self.copies_leases = false;
+        let mut rows = self.keyspace.scan().prefix(LEASE_PREFIX).stream().try_chunks(DELETED_LEASES_MAX);
+        while let Some(chunk) = rows.next().await {
+            let chunk = chunk.map_err(|error| error.1);
+            let chunk = chunk.doing(|| format!("list the leases of keyspace {}", self.keyspace.name()))?;
+            let leases = chunk.into_iter().filter(|row| LeaseId::of_key(&row.key).is_some());
+            let deletes = leases.map(|lease| Write { key: lease.key, put: None }).collect();
+            self.commit(deletes, self.state.clone(), self.undo).await?;
+        }
+        Ok(())
     }
 
     /// Deletes the undo log's rows, if it has any.

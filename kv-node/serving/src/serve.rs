@@ -31,6 +31,7 @@ mod record;
 mod redis_deadlines;
 mod release_snapshot;
 mod routes;
+mod standby_leases;
 mod txn;
 
 use std::net::IpAddr;
@@ -220,6 +221,9 @@ impl Server {
             }
         };
         panic_failpoint!("request.admitted", call.request);
+        if call.admission.space.is_etcd && self.must_end_leases(&call.request) {
+            return ControlFlow::Continue(PendingCall::Runs(self.end_leases_first(call)));
+        }
         if !requests::is_write(&call.request)
             || call.admission.lease_check.as_deref().is_some_and(LeaseCheck::reads_leases)
         {

@@ -276,6 +276,68 @@ async fn a_standby_that_began_before_the_upgrade_gets_its_leases_afterwards() ->
     tokio::try_join!(primary.finish(), following.finish(), stopped.finish()).map(drop)
 }
 
+/// The Protobuf field of a standby's state that kvctl e55afe38 leaves unset, with its default value.
+const WITHOUT_LEASES: &[u8] = b"\x48\x00";
+
+/// The Protobuf field that marks a standby's state as catching up.
+const TORN: &[u8] = b"\x28\x01";
+
+/// Starts a standby, and returns it with the keyspace through which a replicator writes, and its state.
+async fn stopped_standby(primary: &Cluster) -> Result<(Cluster, kv_client::Keyspace, Bytes)> {
+    let standby = Cluster::start(one_node()).await?;
+    let replicator = replicate(primary, &standby, &[])?;
+    catch_up(primary, &standby).await?;
+    kvctl::stop(replicator).await?;
+    let client = standby.client().await?;
+    let link = kv_mirror::standby::standbys(&client, &[]).await?.pop().context("there is no standby")?.link.number;
+    let store = client.keyspace(STORE).following(link);
+    let state = store.get(KEY).await?.context("the standby has no state")?.value;
+    Ok((standby, store, state))
+}
+
+/// Checks that the lock's holder learns of its loss, and that the lock becomes free.
+async fn check_session_ended(cluster: Cluster) -> Result<()> {
+    let leases = connect(&cluster, 1).await?.call(pb::LeaseLeasesRequest {}).await?.leases;
+    ensure!(leases.is_empty(), "{leases:?} outlive their keys");
+    await_deletion(&cluster.client().await?.keyspace(STORE), "job/8".into()).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_takeover_keeps_a_lease_whose_keys_may_be_missing() -> Result<()> {
+    let primary = Cluster::start(one_node()).await?;
+    let etcd = create(&primary, "").await?;
+    enqueue(&etcd, 9, 600).await?;
+    enqueue(&etcd, 8, 600).await?;
+    // An earlier kvctl replicates or rolls back the holder's key as a deletion, and opens the keyspace itself.
+    let by_earlier_kvctl = async {
+        let (standby, store, state) = stopped_standby(&primary).await?;
+        let batch = store.batch().put(KEY, [&state[..], WITHOUT_LEASES].concat()).delete("job/9");
+        batch.clone().require_absent(KEY).await?;
+        ensure!(store.get(LeaseId(9).key()).await?.is_some(), "a fenced process has ended a lease");
+        batch.await?;
+        let link = Some(KeyspaceLink::default());
+        let unlink = UpdateKeyspaceRequest { name: STORE.into(), link, ..Default::default() };
+        standby.client().await?.admin().latest().update_keyspace(unlink).await?;
+        check_session_ended(standby).await
+    };
+    // Two batches leave what earlier nodes make of that deletion.
+    let promote = async |field: &[u8], command: &str| {
+        let (standby, store, state) = stopped_standby(&primary).await?;
+        store.batch().delete("job/9").await?;
+        store.batch().put(KEY, [&state[..], field].concat()).await?;
+        run(&standby, command, 0).await?;
+        check_session_ended(standby).await
+    };
+    let (earlier, current, forced) = tokio::join!(
+        by_earlier_kvctl,
+        promote(WITHOUT_LEASES, "replicate promote --yes"),
+        promote(TORN, "replicate promote --yes --force")
+    );
+    ensure!(earlier.is_ok() && current.is_ok() && forced.is_ok(), "{earlier:?}, {current:?}, {forced:?}");
+    primary.finish().await
+}
+
 async fn set_restoring(cluster: &Cluster, is_restoring: bool) -> Result<()> {
     let request = UpdateKeyspaceRequest { name: STORE.into(), is_restoring: Some(is_restoring), ..Default::default() };
     cluster.client().await?.admin().latest().update_keyspace(request).await?;
