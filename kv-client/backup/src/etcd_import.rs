@@ -190,7 +190,7 @@ impl<'a> Import<'a> {
         self.stage == Stage::Opened
     }
 
-    /// Closes the keyspace to etcd clients and writes the leases, unless it is loaded.
+    /// Closes the keyspace to etcd clients, unless it is loaded.
     ///
     /// # Errors
     /// If a client has written to the keyspace since the check, or the cluster fails.
@@ -206,9 +206,7 @@ impl<'a> Import<'a> {
             }
             self.stage = found.stage(name, &self.marker.state)?;
         }
-        self.markers.mark(vec![(name.to_owned(), self.marker.clone())], [].into()).await?;
-        let lease_rows = std::mem::take(&mut self.lease_rows);
-        if self.is_loaded() { Ok(()) } else { self.write(lease_rows).await }
+        self.markers.mark(vec![(name.to_owned(), self.marker.clone())], [].into()).await
     }
 
     /// Writes entries, whose lease ids are those of the source.
@@ -225,12 +223,14 @@ impl<'a> Import<'a> {
         writer.limited_by(self.limiter.clone()).put_all(entries).await
     }
 
-    /// Opens the keyspace, and returns its revision.
+    /// Writes the leases, opens the keyspace, and returns its revision.
     ///
     /// # Errors
     /// As [`Self::write`].
     pub async fn finish(mut self) -> Result<i64> {
         if !self.is_loaded() {
+            let lease_rows = std::mem::take(&mut self.lease_rows);
+            self.write(lease_rows).await?;
             self.confirm().await?;
             end_restore(self.client, self.keyspace.name(), Some(self.identity)).await?;
         }

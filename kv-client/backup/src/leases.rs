@@ -2,9 +2,11 @@
 //!
 //! Invariants: leases keep their ids only if their keys keep their creation revisions, by which lock holders are
 //! ordered. Otherwise the keys get new leases of the same TTL, which no client renews, so that all sessions end.
+//! A lease that keeps its id is written after all its keys, because an earlier release that resumes the copy attaches
+//! the missing keys to new leases.
 //!
-//! Not here: writing the attached keys (`write`, `etcd_import`). They come last, because the TTL of a new lease runs
-//! from its grant.
+//! Not here: writing the attached keys (`write`, `etcd_import`). They follow the other keys, because the TTL of a new
+//! lease runs from its grant.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -89,6 +89,8 @@ pub(crate) struct Writer<'a> {
     skipped_leases: Mutex<SkippedLeases>,
     /// If set, only the keys of these leases are written.
     new_leases: Option<NewLeases>,
+    /// The leases that keep their ids. [`Self::finish`] writes them after all their keys.
+    lease_rows: Mutex<Vec<Entry>>,
 }
 
 impl<'a> Writer<'a> {
@@ -106,6 +108,7 @@ impl<'a> Writer<'a> {
             copies_etcd: false,
             skipped_leases: Mutex::default(),
             new_leases: None,
+            lease_rows: Mutex::default(),
         }
     }
 
@@ -228,9 +231,13 @@ impl<'a> Writer<'a> {
             }
             let keys = u64::from(is_user_key(&entry, self.values.is_some()));
             if let Some(leases) = &self.new_leases {
-                if leases.has(&entry) || (self.copies_etcd && backed_up_lease(&entry).is_some()) {
+                if leases.has(&entry) {
                     result.entries += keys;
                     puts.extend((!self.only_counts).then_some(entry));
+                } else if self.copies_etcd && !self.only_counts && backed_up_lease(&entry).is_some() {
+                    // The entry's own bytes would keep its whole block in memory.
+                    let [key, value] = [&entry.key, &entry.value].map(|bytes| Bytes::copy_from_slice(bytes));
+                    self.lease_rows.lock().push(Entry { key, value, ..entry });
                 }
                 continue;
             }
@@ -278,6 +285,8 @@ impl<'a> Writer<'a> {
 
     /// Ends the restore of the keyspace, and records the Redis keys of which the backup lacks pages.
     pub(crate) async fn finish(&self) -> Result<()> {
+        let lease_rows = std::mem::take(&mut *self.lease_rows.lock());
+        self.put_all(lease_rows).await?;
         let Some(values) = &self.values else { return Ok(()) };
         for value in values.lock().await.finish().await.doing(|| self.writing())? {
             self.progress.add_incomplete_key(self.keyspace.name(), value.key);

@@ -17,7 +17,8 @@ use kv_workloads::etcd::{pb, revision_of};
 use serde_json::Value;
 
 use super::support::{
-    LEASE, STORE, await_closed, compacted_for, connect, create, deletion, one_node, prints, range, run,
+    LEASE, STORE, await_closed, check_lease_written_last, compacted_for, connect, create, deletion, one_node, prints,
+    range, run,
 };
 
 fn recorded(name: &str) -> PathBuf {
@@ -62,6 +63,7 @@ async fn an_imported_etcd_snapshot_has_its_keys_leases_and_higher_revisions() ->
     ensure!(compacted_for(&etcd, seen + 1).await? == revision);
 
     let id = etcd.get("leased/hour").await?.context("the key is missing")?.lease;
+    check_lease_written_last(&cluster, id, "leased/hour").await?;
     prints(&cluster, "-k store ttl leased/hour", 0, &format!("unless lease {id:016x} is renewed")).await?;
     etcd.call(pb::LeaseRevokeRequest { id }).await?;
     ensure!(etcd.get("leased/hour").await?.is_none());

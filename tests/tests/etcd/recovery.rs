@@ -13,8 +13,8 @@ use kv_workloads::etcd::{pb, revision_of};
 use tokio::time::timeout;
 
 use super::support::{
-    LEASE, STORE, await_closed, check_raised, connect, create, deletion, fill, largest_value, one_node, prints, range,
-    run, watch,
+    LEASE, STORE, await_closed, check_lease_written_last, check_raised, connect, create, deletion, fill, largest_value,
+    one_node, prints, range, run, watch,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,6 +38,7 @@ async fn a_restored_etcd_keyspace_has_higher_revisions_and_its_leases() -> Resul
     check_raised(&etcd, seen, &["/increment", "/large", "/leased", "/small"]).await?;
     let lease = etcd.get("/leased").await?.map_or(0, |kv| kv.lease);
     ensure!(lease == LEASE, "the key has the lease {lease}");
+    check_lease_written_last(&cluster, LEASE, "/leased").await?;
     ensure!(etcd.get("/increment").await?.is_some_and(|kv| kv.value == largest_value(1)));
     prints(&cluster, "-o json keyspace list", 0, "7200").await?;
 

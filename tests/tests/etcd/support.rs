@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use kv_proto::etcd::{LEASE_SECONDS_MAX, VALUE_BYTES_MAX};
+use kv_proto::ids::LeaseId;
 use kv_proto::keys::prefix_end;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
@@ -175,6 +176,16 @@ pub(super) async fn check_raised(etcd: &EtcdClient, seen: i64, keys: &[&str]) ->
     ensure!(next == revision + 1, "revision {next} follows {revision}");
     expect_events(&mut stream, &[&format!("PUT /small {next}")]).await?;
     Ok(next)
+}
+
+/// Checks that a copy has written a lease after its key. An earlier release that resumed the copy between the two would
+/// attach the key to a new lease, and leave this one alive.
+pub(super) async fn check_lease_written_last(cluster: &Cluster, lease: i64, key: &str) -> Result<()> {
+    let store = cluster.client().await?.keyspace(STORE);
+    let lease = store.get(LeaseId(lease.cast_unsigned()).key()).await?.context("the lease is missing")?;
+    let key = store.get(key).await?.context("the key is missing")?;
+    ensure!(lease.version > key.version, "the lease was not written after its key");
+    Ok(())
 }
 
 /// Connects without credentials to the first node's port for a keyspace.
