@@ -166,6 +166,7 @@ async fn copy(
     progress.begin(plan.keyspaces.iter().map(|planned| planned.bytes).fold(0, u64::saturating_add));
     let mut keyspaces = BTreeMap::new();
     let mut counts = KeyCounts::default();
+    check_history(client, plan).await?;
     let mut standbys = standby_states(client, plan).await?;
     for planned in &plan.keyspaces {
         let keyspace = client.keyspace(&planned.name);
@@ -197,6 +198,7 @@ async fn copy(
         keyspaces.insert(planned.name.clone(), listed(plan, planned, is_incremental, standby, copied)?);
         counts.keys.extend(copier.user_keys.get().map(|keys| (planned.name.clone(), keys)));
     }
+    check_history(client, plan).await?;
     Ok((keyspaces, counts))
 }
 
@@ -224,6 +226,20 @@ async fn standby_states(client: &Client, plan: &Plan) -> Result<BTreeMap<u32, St
         states.extend(state.or(is_standby(&link).then_some(StandbyState::Waiting)).map(|state| (id, state)));
     }
     Ok(states)
+}
+
+/// Refuses a cluster whose disks were restored since the backup began. The files would mix two histories.
+async fn check_history(client: &Client, plan: &Plan) -> Result<()> {
+    let planned: BTreeMap<_, _> =
+        plan.keyspaces.iter().filter_map(|one| Some((one.keyspace_id, one.generation?))).collect();
+    for keyspace in keyspaces::serving(client).await? {
+        // Generations only grow, so a lower one comes from a node that lags.
+        if planned.get(&keyspace.keyspace_id).is_some_and(|first| *first < keyspace.lasting_identity().generation) {
+            let why = format!("keyspace {} was restored or created again since the backup began", keyspace.name);
+            return Err(BackupError::refused(why, "create a new backup, without --resume"));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses a keyspace that has replaced the planned one. A read of changed keys would succeed in it, and record them
@@ -394,6 +410,7 @@ async fn choose(client: &Client, options: &Options, keys: &WriteKeys) -> Result<
         chosen.push(PlannedKeyspace {
             original_id: Some(keyspace.store_id()).filter(|id| *id != keyspace.keyspace_id),
             keyspace_id: keyspace.keyspace_id,
+            generation: Some(keyspace.lasting_identity().generation),
             settings: Settings::of(&keyspace),
             sealed_for: encrypting_tenant(&keyspace, &tenants)?,
             position: None,

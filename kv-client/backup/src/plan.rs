@@ -43,6 +43,9 @@ pub(crate) struct Plan {
 pub(crate) struct PlannedKeyspace {
     pub(crate) name: String,
     pub(crate) keyspace_id: u32,
+    /// The generation that identifies the keyspace's history. Builds up to 0.1.1 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) generation: Option<u64>,
     /// See [`crate::manifest::KeyspaceBackup::original_id`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) original_id: Option<u32>,

@@ -4,7 +4,7 @@
 //! | event | generation | positions that name no generation | predecessor |
 //! |---|---|---|---|
 //! | creation | set | refused if older | |
-//! | forced recovery of a shard | raised | refused if older | |
+//! | forced recovery of a shard, or restore of the cluster's disks | raised | refused if older | |
 //! | restore or takeover from another cluster | kept | refused if older, unless the keyspace may have issued them | set |
 //!
 //! Invariant: no lineage is written below feature level [`LINEAGE`], because earlier builds would drop it.

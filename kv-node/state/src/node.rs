@@ -26,6 +26,7 @@ pub mod loads;
 pub mod spans;
 pub mod start;
 mod enter;
+mod restored;
 mod free_memory;
 mod peer_directory;
 mod redundancy;

@@ -84,3 +84,19 @@ async fn a_backup_of_a_recreated_keyspace_is_not_resumed_as_an_empty_one() -> Re
     ensure!(!plan.with_file_name("manifest.json").exists(), "the backup counts as finished");
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_is_not_resumed_after_a_restore_of_the_disks() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let target = directory.path().display().to_string();
+    let mut cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let plan = interrupt_backup(&cluster, directory.path(), "default").await?;
+    cluster.node_mut(1).kill().await?;
+    fs::remove_file(cluster.node(1).data_dir().join("starts.json"))?;
+    cluster.restart(1).await?;
+
+    let refused = kvctl::expect(&cluster.endpoints(), &["backup", "create", &target, "--resume"], 1).await?;
+    ensure!(refused.stderr.contains("keyspace default was restored"), "{refused:?}");
+    ensure!(!plan.with_file_name("manifest.json").exists(), "the backup counts as finished");
+    cluster.finish().await
+}

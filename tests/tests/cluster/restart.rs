@@ -4,6 +4,7 @@
 //! election. A restarted cluster has all its data, and needs only one election per shard.
 
 mod dns;
+mod restored_disks;
 
 use std::time::Duration;
 

@@ -252,6 +252,7 @@ impl<'f> World<'f> {
         let planned = |index: usize| PlannedKeyspace {
             name: NAMES[index].to_owned(),
             keyspace_id: self.ids[index],
+            generation: None,
             original_id: None,
             settings: Settings::default(),
             sealed_for: None,

@@ -3,7 +3,11 @@
 //!
 //! It is separate from `identity.json`, in which earlier builds refuse unknown fields.
 //!
-//! Invariants: a start is durable before any peer learns of it; the file is replaced atomically.
+//! An operator removes the file to restore a whole cluster from copies of its disks, so its absence marks the node as
+//! restored.
+//!
+//! Invariants: a start is durable before any peer learns of it; the file is replaced atomically; the mark is written with
+//! the first start, and outlasts crashes.
 //!
 //! Not here: rejecting a node whose history lacks a known start (`kv_raft::transport`).
 
@@ -36,6 +40,9 @@ struct StartHistory {
     starts: Vec<StartRecord>,
     /// Each peer's latest known start and log position.
     peers: BTreeMap<u64, StartRecord>,
+    /// See [`RestoreMark`]. Builds up to 0.1.1 drop this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_restored: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,9 +64,16 @@ impl From<StartRecord> for Start {
     }
 }
 
-/// Durably records a new start at the log's current durable position.
-pub fn begin(path: DataPath, position: Arc<AtomicU64>) -> Result<KnownStarts, IdentityError> {
-    let StartHistory { mut starts, peers, .. } = read(&path)?;
+/// Durably records a new start at the log's current durable position. `has_run` says that the directory should have a
+/// history.
+pub fn begin(
+    path: DataPath,
+    position: Arc<AtomicU64>,
+    has_run: bool,
+) -> Result<(KnownStarts, RestoreMark), IdentityError> {
+    let StartHistory { mut starts, peers, is_restored, .. } = read(&path)?;
+    // A forced recovery creates the file without starts.
+    let is_restored = is_restored || (has_run && starts.is_empty());
     let number = starts.last().map_or(0, |last| last.number) + 1;
     let start =
         StartRecord { number, incarnation: rand::random::<u64>().max(1), position: position.load(Ordering::Relaxed) };
@@ -67,7 +81,8 @@ pub fn begin(path: DataPath, position: Arc<AtomicU64>) -> Result<KnownStarts, Id
     let listed: Vec<StartRecord> = starts.split_off(starts.len() - kept).into_iter().chain([start]).collect();
     let mut reported = listed.iter().copied().map(Start::from).collect();
     let known = peers.iter().map(|(node, line)| (NodeId(*node), (*line).into())).collect();
-    if let Err(error) = write(&path, &StartHistory { format: FORMAT, starts: listed.clone(), peers }) {
+    let content = StartHistory { format: FORMAT, starts: listed, peers, is_restored };
+    if let Err(error) = write(&path, &content) {
         let IdentityError::Io { source, .. } = &error else { return Err(error) };
         if !matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
             return Err(error);
@@ -79,12 +94,16 @@ pub fn begin(path: DataPath, position: Arc<AtomicU64>) -> Result<KnownStarts, Id
     }
     let file = StartsFile {
         path,
-        starts: listed,
         has_failed: Arc::default(),
         requested: AtomicU64::new(0),
-        written: Arc::default(),
+        written: Arc::new(Mutex::new(LastWrite { sequence: 0, content })),
     };
-    Ok(KnownStarts { starts: reported, position, known, memory: Some(Arc::new(file)) })
+    let mark = RestoreMark {
+        is_set: AtomicBool::new(is_restored),
+        path: file.path.clone(),
+        written: Arc::clone(&file.written),
+    };
+    Ok((KnownStarts { starts: reported, position, known, memory: Some(Arc::new(file)) }, mark))
 }
 
 /// Durably excludes `nodes` from rejoining with their old data, and lifts an earlier exclusion of `kept`. The node must
@@ -99,7 +118,7 @@ pub fn give_up(path: &DataPath, nodes: &[NodeId], kept: &[NodeId]) -> Result<(),
 
 fn read(path: &DataPath) -> Result<StartHistory, IdentityError> {
     let Some(bytes) = read_if_there(path)? else {
-        return Ok(StartHistory { format: FORMAT, starts: Vec::new(), peers: BTreeMap::new() });
+        return Ok(StartHistory { format: FORMAT, starts: Vec::new(), peers: BTreeMap::new(), is_restored: false });
     };
     let unreadable = |why| IdentityError::Unreadable { path: path.name().to_owned(), why };
     let content: StartHistory = serde_json::from_slice(&bytes).map_err(|error| unreadable(error.to_string()))?;
@@ -113,32 +132,72 @@ fn write(path: &DataPath, content: &StartHistory) -> Result<(), IdentityError> {
     write_atomically(path, &serde_json::to_vec(content).expect("numbers become JSON"))
 }
 
-/// The running process's handle to `starts.json`, and its only writer.
+/// Whether the data directory was restored from a copy, and the node has yet to learn that the positions of the undone
+/// history have ended.
+#[derive(Debug)]
+pub struct RestoreMark {
+    is_set: AtomicBool,
+    path: DataPath,
+    written: Arc<Mutex<LastWrite>>,
+}
+
+impl RestoreMark {
+    /// Returns whether the node is marked.
+    #[must_use]
+    #[inline]
+    pub fn is_set(&self) -> bool {
+        self.is_set.load(Ordering::Acquire)
+    }
+
+    /// Clears the mark. If the file cannot be written, the next process may be marked again.
+    pub async fn clear(&self) {
+        let path = self.path.clone();
+        let last = Arc::clone(&self.written);
+        let written = kv_raft::blocking::spawn_blocking(move || {
+            let mut last = last.lock();
+            last.content.is_restored = false;
+            write(&path, &last.content)
+        });
+        if let Ok(Err(error)) = written.await {
+            log::warn!(%error, "cannot record that the restore is complete; a restart may end all watches again");
+        }
+        self.is_set.store(false, Ordering::Release);
+    }
+}
+
+/// The last content that was written, or that failed to be written.
+#[derive(Debug)]
+struct LastWrite {
+    /// Orders the updates of the peers' starts.
+    sequence: u64,
+    content: StartHistory,
+}
+
+/// Stores the starts of peers in `starts.json`.
 #[derive(Debug)]
 struct StartsFile {
     path: DataPath,
-    starts: Vec<StartRecord>,
     has_failed: Arc<AtomicBool>,
     requested: AtomicU64,
-    /// The sequence number of the last write. Locked during a write, which may outlive the task that requested it.
-    written: Arc<Mutex<u64>>,
+    /// Locked during a write, which may outlive the task that requested it.
+    written: Arc<Mutex<LastWrite>>,
 }
 
 impl StartStore for StartsFile {
     fn keep(&self, known: BTreeMap<NodeId, Start>) -> BoxFuture<'static, bool> {
         let peers = known.into_iter().map(|(node, start)| (node.0, start.into())).collect();
-        let content = StartHistory { format: FORMAT, starts: self.starts.clone(), peers };
         let path = self.path.clone();
         let has_failed = Arc::clone(&self.has_failed);
         let sequence = self.requested.fetch_add(1, Ordering::Relaxed) + 1;
         let last = Arc::clone(&self.written);
         let written = kv_raft::blocking::spawn_blocking(move || {
             let mut last = last.lock();
-            if *last > sequence {
+            if last.sequence > sequence {
                 return true;
             }
-            *last = sequence;
-            let written = write(&path, &content);
+            last.sequence = sequence;
+            last.content.peers = peers;
+            let written = write(&path, &last.content);
             let failed_before = has_failed.swap(written.is_err(), Ordering::Relaxed);
             if let Err(error) = &written
                 && !failed_before
@@ -156,7 +215,7 @@ mod tests {
     use super::*;
 
     fn start(path: &DataPath, position: u64) -> KnownStarts {
-        begin(path.clone(), Arc::new(AtomicU64::new(position))).unwrap()
+        begin(path.clone(), Arc::new(AtomicU64::new(position)), false).unwrap().0
     }
 
     #[tokio::test]
@@ -179,6 +238,20 @@ mod tests {
         }
         let last = start(&path, 5);
         assert_eq!((last.starts.len(), last.starts[STARTS_KEPT - 1].number), (STARTS_KEPT, 2 * STARTS_KEPT as u64 + 3));
+    }
+
+    #[tokio::test]
+    async fn a_missing_history_marks_the_node_until_the_mark_is_cleared() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = DataPath::from(directory.path()).join("starts.json");
+        let restart = || begin(path.clone(), Arc::default(), true).unwrap();
+        give_up(&path, &[NodeId(3)], &[]).unwrap();
+        restart().0.memory.unwrap().keep(BTreeMap::new()).await;
+        let (starts, mark) = restart();
+        assert!(mark.is_set());
+        mark.clear().await;
+        starts.memory.unwrap().keep(BTreeMap::new()).await;
+        assert!(!mark.is_set() && !restart().1.is_set());
     }
 
     #[test]
@@ -204,7 +277,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join("starts.tmp")).unwrap();
         let path = DataPath::from(directory.path()).join("starts.json");
-        let error = begin(path, Arc::default()).unwrap_err().to_string();
+        let error = begin(path, Arc::default(), false).unwrap_err().to_string();
         assert!(error.contains("starts.tmp"), "{error}");
     }
 
@@ -214,7 +287,7 @@ mod tests {
         let path = DataPath::from(folder.path()).join("starts.json");
         for damage in ["", "{", "{\"format\":2,\"starts\":[],\"peers\":{}}"] {
             std::fs::write(&path, damage).unwrap();
-            let error = begin(path.clone(), Arc::default()).unwrap_err().to_string();
+            let error = begin(path.clone(), Arc::default(), false).unwrap_err().to_string();
             assert!(error.contains("starts.json"), "{error}");
             assert_eq!(std::fs::read_to_string(&path).unwrap(), damage);
         }

@@ -2,6 +2,7 @@
 
 mod settings_check;
 mod replacement;
+mod restored;
 mod etcd;
 mod failover;
 mod identity;
@@ -27,6 +28,7 @@ use kv_proto::{placement, redis_rows};
 
 pub use self::failover::check_fast_failover;
 pub use self::identity::check_identity;
+pub use self::restored::start_generations;
 pub use self::settings_check::{check_create, check_request, check_update};
 use super::backups::initial_retention_seconds;
 use super::bootstrap::{DEFAULT_NAME, SYSTEM_NAME};

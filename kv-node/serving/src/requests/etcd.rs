@@ -312,6 +312,7 @@ pub(super) fn command(request: &EtcdRequest, call: &Call<'_>) -> Result<EncodedC
 /// Returns the keyspace's generation in the newest local catalog. Fails while a restore or another cluster writes the
 /// keyspace, because its revisions are then unrelated to those that clients know.
 fn serving_generation(call: &Call<'_>) -> Result<u64, ServiceError> {
+    call.shared.check_not_restored()?;
     let view = call.shared.view.load();
     let Some(keyspace) = view.keyspace_by_id(call.space.id) else { return Err(kv_node_state::errors::range_changed()) };
     let state = keyspace.etcd.unwrap_or_default();

@@ -7,7 +7,9 @@
 
 use std::ops::ControlFlow;
 
+use kv_node_catalog::CatalogView;
 use kv_node_state::errors;
+use kv_node_state::router::Space;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_node_state::security::access::denial::AccessError;
 use kv_node_state::timeouts::GrpcTimeout;
@@ -43,8 +45,9 @@ impl Server {
         // Only an authenticated caller learns whether the keyspace exists.
         let (permissions, lease_check) = self.permit(caller, &view, space.as_ref(), request)?;
         let space = space?;
-        if let Some(cursor) = cursor_origin::of_request(request) {
-            cursor_origin::remove(cursor, self.shared.cluster_id(), space.first_generation)?;
+        // These two kinds have no cursor, and a client's get has no field with a feature level.
+        if !matches!(request, Request::Get(_) | Request::Put(_)) {
+            self.check_level_and_cursor(request, &view, &space)?;
         }
         if let CallerPermissions::Bound(principal) = &permissions {
             requests::mix_session(request, &principal.mask);
@@ -79,6 +82,22 @@ impl Server {
         }
         let origin = QueryOrigin::new(caller, permissions, space.id, cost);
         Ok(Admission { permit, space, cipher, lease_check, uses_leases, origin, deadline: arrived + timeout })
+    }
+
+    /// Refuses a read that the cluster's feature level does not allow, because an older node would ignore its new fields.
+    /// The leader checks the level of a write. Also checks and removes the origin of a cursor.
+    fn check_level_and_cursor(
+        &self,
+        request: &mut Request,
+        view: &CatalogView,
+        space: &Space,
+    ) -> Result<(), ServiceError> {
+        if !requests::is_write(request) {
+            requests::local::check_level(&self.shared, view, requests::level(request))?;
+        }
+        let Some(cursor) = cursor_origin::of_request(request) else { return Ok(()) };
+        self.shared.check_not_restored()?;
+        cursor_origin::remove(cursor, self.shared.cluster_id(), space.first_generation)
     }
 
     /// Fails a request that was not admitted. If it names a shard that this node has yet to learn of, it instead waits

@@ -19,8 +19,8 @@
 //! ff (12 times) | timestamp (8 bytes, big endian)
 //! ```
 //!
-//! Invariant: an unmarked position is accepted in the keyspace that issued it, unless a shard was recovered by force
-//! since.
+//! Invariant: an unmarked position is accepted in the keyspace that issued it, unless its generation has
+//! changed since.
 //!
 //! Not here: when a generation changes (`catalog/lineage`).
 
@@ -44,7 +44,8 @@ pub(super) const FIRST_POSITION: Timestamp = Timestamp(1);
 const OTHER_CLUSTER: &str = "the position is from another cluster";
 const OTHER_KEYSPACE: &str = "is the position of a watch of other keys, in another keyspace or a deleted one of this name: \
                               start a new watch or reset the consumer, then read the keys";
-const OTHER_GENERATION: &str = "a shard was recovered by force, and may have lost changes that the watch reported";
+const OTHER_GENERATION: &str = "a shard was recovered by force or the cluster's disks were restored, so changes that the \
+                                watch reported may be lost";
 const TOO_OLD: &str = "the position is older than this keyspace's creation, restore, promotion or recovery";
 
 /// The marker of positions that this cluster issues in this generation. `committed_after` is 0 unless the watch started

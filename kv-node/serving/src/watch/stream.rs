@@ -155,6 +155,8 @@ fn begin(
     if starts_at_timestamp && !after.is_empty() {
         violations.add("start.after_timestamp", "cannot be combined with after: send only the position to resume");
     }
+    // Before the view is loaded, which then has the new generation.
+    shared.check_not_restored()?;
     let view = shared.view.load_full();
     let found = shared.routing(&view).space(&header).and_then(|space| {
         let missing = || ServiceError::KeyspaceNotFound { name: header.keyspace.clone() };

@@ -12,6 +12,7 @@ use kv_client::connection::NodePool;
 use kv_node_base::config::{Config, live};
 use kv_node_base::data_path::DataPath;
 use kv_node_base::identity::Identity;
+use kv_node_base::identity::starts::RestoreMark;
 use kv_node_base::refusals::{not_ready, refused};
 use kv_node_base::time::now_ms;
 use kv_node_catalog::current::CurrentCatalog;
@@ -72,6 +73,8 @@ pub struct NodeShared {
     pub directory: DataPath,
     /// The node's persistent ids.
     pub identity: Identity,
+    /// Set from a restore of the data directory until earlier positions have ended.
+    pub(super) restore_mark: RestoreMark,
     /// The configuration at startup, without cluster settings.
     pub config: Arc<Config>,
     /// When this process began.

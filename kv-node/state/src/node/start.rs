@@ -27,6 +27,7 @@ use kv_node_catalog::current::CurrentCatalog;
 use kv_node_catalog::{Leaders, ShardInfo};
 use kv_node_planner::controller::observed::SharedObservation;
 use kv_proto::ids::NodeId;
+use kv_proto::levels::LINEAGE;
 use kv_proto::pb::admin::v1::{Replica, ReplicaRole};
 use kv_proto::phrases::REWRITE_JOB;
 use kv_raft::clock::{Clock, TimeBasis};
@@ -53,7 +54,7 @@ use super::loads::follow_loads;
 use super::peer_directory::PeerDirectory;
 use super::shared::NodeShared;
 use super::{Node, TaskGroup};
-use super::{key_upkeep, rewrites, settings, tenants};
+use super::{key_upkeep, restored, rewrites, settings, tenants};
 use crate::admission::Admission;
 use crate::cluster::address_book::AddressBook;
 use crate::cluster::controller::run::Controller;
@@ -177,7 +178,9 @@ impl Node {
         encryption.follow(current.load().catalog())?;
         let memory = admission.memory().clone();
         let engines = open_engines(&directory, &config, encryption.storage(), log_metrics, memory).await?;
-        let past = starts::begin(directory.starts_file(), engines.log.position())?;
+        // Below this level there are no generations, and the first releases kept no start history.
+        let has_run = !is_new && identity.stage == Stage::Member && engines.data.noted_level() >= LINEAGE;
+        let (past, restore_mark) = starts::begin(directory.starts_file(), engines.log.position(), has_run)?;
         let leaders = Arc::new(Leaders::default());
         let clock = Clock::new(config.clock_offset_max);
         // The node that creates a cluster has no peers to compare its clock with.
@@ -234,6 +237,7 @@ impl Node {
             full_disks: Default::default(),
             directory: directory.path().clone(),
             identity,
+            restore_mark,
             config,
             started,
             is_restart,
@@ -314,6 +318,8 @@ impl Node {
 
 /// Runs a new controller, which resumes all actions from the catalog.
 async fn run_controller((shared, changed): (Arc<NodeShared>, Arc<Notify>), cancel: CancellationToken) {
+    // The controller could make a new node a voter, which would then vouch for the undone history.
+    cancel.run_until_cancelled(restored::clear_mark(&shared)).await;
     let controller = Controller::new(
         shared.cluster_id().to_owned(),
         Arc::clone(&shared.host),

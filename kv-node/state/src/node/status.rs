@@ -37,6 +37,8 @@ const PAGE_BYTES: u64 = 4096;
 /// Returns the node's status. Blocking: reads /proc and queries sizes from storage.
 #[must_use]
 pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> NodeStatus {
+    // Before the view, whose version must include the change that has cleared the mark.
+    let is_restored = Some(shared.restore_mark.is_set());
     let view = shared.view.load();
     let peers = shared.host.context().transport().peers();
     let process = Process::read();
@@ -47,7 +49,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         version: version::current().to_owned(),
         uptime_seconds: shared.started.elapsed().as_secs(),
         unclean_restarts_ms: shared.unclean_restarts_ms.clone(),
-        is_restored: None,
+        is_restored,
         container: shared.config.container.clone(),
         resident_bytes: process.resident_bytes,
         processor_seconds: process.cpu_seconds(),

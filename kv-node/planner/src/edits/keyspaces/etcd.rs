@@ -141,11 +141,15 @@ pub(super) fn update(
         return Err(refused(format!("keyspace {:?} {why}", keyspace.name)));
     }
     if request.is_restoring == Some(false) || (is_closed_by_link(before) && !is_closed_by_link(keyspace)) {
-        // A time rather than a count, because a recovered catalog may have lost a generation.
-        etcd.generation = now_ms.max(etcd.generation.saturating_add(1));
+        raise_generation(&mut etcd, now_ms);
     }
     keyspace.etcd = Some(etcd);
     Ok(())
+}
+
+/// The generation is a time rather than a count, because a recovered catalog may have lost one.
+pub(super) fn raise_generation(etcd: &mut EtcdKeyspace, now_ms: u64) {
+    etcd.generation = now_ms.max(etcd.generation.saturating_add(1));
 }
 
 fn role(keyspace: &Keyspace) -> LinkRole {
