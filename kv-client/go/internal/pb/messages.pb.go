@@ -5758,6 +5758,7 @@ type KeyspaceLineage struct {
 	Generation           uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
 	UnmarkedSinceMs      uint64                 `protobuf:"varint,2,opt,name=unmarked_since_ms,json=unmarkedSinceMs,proto3" json:"unmarked_since_ms,omitempty"`
 	PredecessorClusterId string                 `protobuf:"bytes,3,opt,name=predecessor_cluster_id,json=predecessorClusterId,proto3" json:"predecessor_cluster_id,omitempty"`
+	FirstGeneration      *uint64                `protobuf:"varint,4,opt,name=first_generation,json=firstGeneration,proto3,oneof" json:"first_generation,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -5811,6 +5812,13 @@ func (x *KeyspaceLineage) GetPredecessorClusterId() string {
 		return x.PredecessorClusterId
 	}
 	return ""
+}
+
+func (x *KeyspaceLineage) GetFirstGeneration() uint64 {
+	if x != nil && x.FirstGeneration != nil {
+		return *x.FirstGeneration
+	}
+	return 0
 }
 
 type EtcdKeyspace struct {
@@ -7702,13 +7710,15 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x18\n" +
 	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x16\n" +
-	"\x06number\x18\x04 \x01(\x04R\x06number\"\x93\x01\n" +
+	"\x06number\x18\x04 \x01(\x04R\x06number\"\xd8\x01\n" +
 	"\x0fKeyspaceLineage\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
 	"generation\x12*\n" +
 	"\x11unmarked_since_ms\x18\x02 \x01(\x04R\x0funmarkedSinceMs\x124\n" +
-	"\x16predecessor_cluster_id\x18\x03 \x01(\tR\x14predecessorClusterId\"\xdd\x01\n" +
+	"\x16predecessor_cluster_id\x18\x03 \x01(\tR\x14predecessorClusterId\x12.\n" +
+	"\x10first_generation\x18\x04 \x01(\x04H\x00R\x0ffirstGeneration\x88\x01\x01B\x13\n" +
+	"\x11_first_generation\"\xdd\x01\n" +
 	"\fEtcdKeyspace\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
@@ -8192,6 +8202,7 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[29].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[32].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[47].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[66].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[70].OneofWrappers = []any{
 		(*Expiry_AfterMs)(nil),
 		(*Expiry_AtMs)(nil),

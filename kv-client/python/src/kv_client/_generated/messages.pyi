@@ -1265,14 +1265,16 @@ class KeyspaceLink(_message.Message):
     def __init__(self, role: _Optional[_Union[LinkRole, str]] = ..., cluster_id: _Optional[str] = ..., address: _Optional[str] = ..., number: _Optional[int] = ...) -> None: ...
 
 class KeyspaceLineage(_message.Message):
-    __slots__ = ("generation", "unmarked_since_ms", "predecessor_cluster_id")
+    __slots__ = ("generation", "unmarked_since_ms", "predecessor_cluster_id", "first_generation")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     UNMARKED_SINCE_MS_FIELD_NUMBER: _ClassVar[int]
     PREDECESSOR_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    FIRST_GENERATION_FIELD_NUMBER: _ClassVar[int]
     generation: int
     unmarked_since_ms: int
     predecessor_cluster_id: str
-    def __init__(self, generation: _Optional[int] = ..., unmarked_since_ms: _Optional[int] = ..., predecessor_cluster_id: _Optional[str] = ...) -> None: ...
+    first_generation: int
+    def __init__(self, generation: _Optional[int] = ..., unmarked_since_ms: _Optional[int] = ..., predecessor_cluster_id: _Optional[str] = ..., first_generation: _Optional[int] = ...) -> None: ...
 
 class EtcdKeyspace(_message.Message):
     __slots__ = ("generation", "is_restoring", "replaces_keyspace_id", "original_keyspace_id", "paused_until_ms")

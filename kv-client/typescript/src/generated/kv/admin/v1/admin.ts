@@ -98,6 +98,7 @@ export interface KeyspaceLineage {
   generation: bigint;
   unmarkedSinceMs: bigint;
   predecessorClusterId: string;
+  firstGeneration?: bigint | undefined;
 }
 
 export interface KeyspaceLink {
@@ -605,7 +606,7 @@ export const EtcdKeyspace: MessageFns<EtcdKeyspace> = {
 };
 
 function createBaseKeyspaceLineage(): KeyspaceLineage {
-  return { generation: 0n, unmarkedSinceMs: 0n, predecessorClusterId: "" };
+  return { generation: 0n, unmarkedSinceMs: 0n, predecessorClusterId: "", firstGeneration: undefined };
 }
 
 export const KeyspaceLineage: MessageFns<KeyspaceLineage> = {
@@ -624,6 +625,12 @@ export const KeyspaceLineage: MessageFns<KeyspaceLineage> = {
     }
     if (message.predecessorClusterId !== "") {
       writer.uint32(26).string(message.predecessorClusterId);
+    }
+    if (message.firstGeneration !== undefined) {
+      if (BigInt.asUintN(64, message.firstGeneration) !== message.firstGeneration) {
+        throw new globalThis.Error("value provided for field message.firstGeneration of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.firstGeneration);
     }
     return writer;
   },
@@ -663,6 +670,14 @@ export const KeyspaceLineage: MessageFns<KeyspaceLineage> = {
             }
 
             message.predecessorClusterId = reader.string();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.firstGeneration = reader.uint64() as bigint;
             continue;
           }
         }
