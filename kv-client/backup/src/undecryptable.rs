@@ -54,7 +54,11 @@ pub(crate) async fn first_key(keyspace: &Keyspace) -> Option<Bytes> {
     pin!(keys(keyspace)).next().await?.ok()
 }
 
-async fn among(keyspace: &Keyspace, keys: Vec<Bytes>) -> Result<Vec<Bytes>> {
+/// Returns those of the keys whose values cannot be decrypted.
+///
+/// # Errors
+/// If the cluster fails in another way.
+pub async fn among(keyspace: &Keyspace, keys: Vec<Bytes>) -> Result<Vec<Bytes>> {
     if keyspace.batch_get(keys.clone()).timeout(PROBE_TIMEOUT).await.is_ok() {
         return Ok(Vec::new());
     }

@@ -2,6 +2,7 @@
 //! reads the data.
 
 use bytes::Bytes;
+use kv_proto::redis_rows::is_internal;
 use kv_proto::words::short_list;
 
 use super::{Finding, Severity, finding};
@@ -25,9 +26,15 @@ pub fn undecryptable(keyspace: &str, keys: &[Bytes], is_complete: bool) -> Findi
          and backups fail. An earlier release may have stored them in plaintext: {}",
         listed.join(", ")
     );
+    let internal: Vec<String> = keys.iter().filter(|key| is_internal(key)).map(hex::encode).collect();
     finding(Severity::Critical, "values-undecryptable", format!("keyspace {keyspace}"), what)
         .help("write each key again", format!("kvctl -k {keyspace} put KEY VALUE"))
         .help("or delete it", format!("kvctl -k {keyspace} del KEY"))
+        .help_if(
+            !internal.is_empty(),
+            "internal rows of Redis values can only be deleted",
+            format!("kvctl -k {keyspace} --key-encoding hex del {}", internal.join(" ")),
+        )
         .help_if(!is_complete, "list more keys", "kvctl doctor --all-values")
 }
 

@@ -9,10 +9,11 @@ use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
 use kv_backup::redis_values::release_pages;
+use kv_backup::undecryptable;
 use kv_backup::verify_keys::KeyFiles;
 use kv_client::tls::secret;
 use kv_client::{Entry, TimeToLive};
-use kv_proto::redis_rows::database;
+use kv_proto::redis_rows::{database, is_internal};
 use kv_view::{human, kubernetes};
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -223,7 +224,14 @@ impl Context {
             return self.del_range(&args.range).await;
         }
         let keys = args.keys.iter().map(|key| self.key(key)).collect::<Result<Vec<_>, _>>()?;
-        for key in &keys {
+        // Deleting an internal row that cannot be decrypted damages nothing more, and no Redis command can remove it.
+        let internal: Vec<_> = keys.iter().filter(|key| is_internal(key)).cloned().collect();
+        let unreadable = if internal.is_empty() {
+            internal
+        } else {
+            undecryptable::among(&self.here(), internal).await.unwrap_or_default()
+        };
+        for key in keys.iter().filter(|key| !unreadable.contains(key)) {
             self.check_row_write(key, None).await.map_err(Failure::usage)?;
         }
         let is_database = database(&self.global.keyspace).is_some();
@@ -232,7 +240,8 @@ impl Context {
         let mut absent = 0;
         for key in keys {
             let shown = self.show_key(&key);
-            let former = if is_database { self.here().get(key.clone()).await.ok().flatten() } else { None };
+            let is_head = is_database && !is_internal(&key);
+            let former = if is_head { self.here().get(key.clone()).await.ok().flatten() } else { None };
             let deleted = self.write(&format!("delete {shown}"), self.here().delete(key.clone())).await?;
             if let Some(head) = former {
                 // If this fails, as for a role that is limited to a prefix, a later sweep finds the pages.
