@@ -1,13 +1,17 @@
 //! Creates a backup: pins one snapshot across its keyspaces, copies them, and writes the manifest.
 //!
+//! A backup of all keyspaces starts again if one of them is deleted before it is copied. Leaving that keyspace out would
+//! claim that it did not exist at the time of the snapshot.
+//!
 //! Not here: copying the keys (`copy`, `changes`).
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
-use kv_client::latest::admin::{ListKeyspacesRequest, ListShardsRequest};
+use kv_client::latest::admin::{self, ListKeyspacesRequest, ListShardsRequest};
 use kv_client::latest::bulk::Limiter;
 use kv_client::latest::changefeed::barrier_timestamp;
 use kv_client::{Client, Consistency, Keyspace};
@@ -35,6 +39,12 @@ use crate::users::Users;
 
 use crate::snapshot::new_pin_id;
 pub use crate::snapshot::{PIN_MAX, PIN_MIN, SnapshotPins};
+
+/// How often a backup starts if keyspaces keep being deleted.
+pub const STARTS_MAX: u32 = 5;
+
+/// The time that all nodes get to learn of a deletion.
+const RESTART_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The options of [`create`].
 #[derive(Clone, Debug, Default)]
@@ -87,6 +97,50 @@ async fn run(
     progress: &Progress,
     pins: &mut SnapshotPins,
 ) -> Result<Manifest> {
+    let mut starts = 1;
+    loop {
+        let mut attempt = Attempt::default();
+        let error = match run_once(client, target, options, progress, pins, &mut attempt).await {
+            Ok(manifest) => return Ok(manifest),
+            Err(error) => error,
+        };
+        let may_restart = !options.resume && options.keyspaces.is_empty() && starts < STARTS_MAX;
+        let restarts = may_restart && keyspaces::was_deleted(client, &attempt.listed, &error).await;
+        if restarts {
+            pins.release().await;
+        }
+        // A write of the manifest that reported an error may have finished the backup all the same.
+        if let Some(id) = attempt.id.filter(|_| restarts || options.whole_or_nothing)
+            && matches!(target.read_if_there(&file(&id, MANIFEST)).await, Ok(None))
+        {
+            // The original error is returned even if the cleanup fails.
+            let _ = listing::delete(target, &id).await;
+        }
+        if !restarts {
+            return Err(error);
+        }
+        starts += 1;
+        tokio::time::sleep(RESTART_BACKOFF).await;
+    }
+}
+
+/// How far one start of a backup has come.
+#[derive(Default)]
+struct Attempt {
+    /// The keyspaces that existed when it began.
+    listed: Vec<admin::Keyspace>,
+    /// The backup's ID, once it has files.
+    id: Option<String>,
+}
+
+async fn run_once(
+    client: &Client,
+    target: &Target,
+    options: &Options,
+    progress: &Progress,
+    pins: &mut SnapshotPins,
+    attempt: &mut Attempt,
+) -> Result<Manifest> {
     // Users are read first, so that a missing permission fails the backup before anything is copied.
     let users = if options.users { Some(Users::collect(client).await?) } else { None };
     let keys = WriteKeys::create(&client.admin().latest(), None).await?;
@@ -95,8 +149,11 @@ async fn run(
         pins.resume(client, &plan).await?;
         plan
     } else {
-        begin(client, target, options, &keys, progress.bytes_per_second(), pins).await?
+        attempt.listed = keyspaces::serving(client).await?;
+        let chosen = choose(client, attempt.listed.clone(), options, &keys).await?;
+        begin(client, target, chosen, options, &keys, progress.bytes_per_second(), pins).await?
     };
+    attempt.id = Some(plan.id.clone());
     let made = make(client, target, &plan, &keys, users, progress, pins).await;
     let is_final = matches!(
         made,
@@ -104,14 +161,6 @@ async fn run(
     );
     if is_final || options.whole_or_nothing {
         pins.release().await;
-    }
-    // A write of the manifest that reported an error may have finished the backup all the same.
-    if made.is_err()
-        && options.whole_or_nothing
-        && matches!(target.read_if_there(&file(&plan.id, MANIFEST)).await, Ok(None))
-    {
-        // The original error is returned even if the cleanup fails.
-        let _ = listing::delete(target, &plan.id).await;
     }
     made
 }
@@ -326,12 +375,12 @@ async fn latest(target: &Target, cluster_id: &str) -> Result<Option<Manifest>> {
 async fn begin(
     client: &Client,
     target: &Target,
+    mut keyspaces: Vec<PlannedKeyspace>,
     options: &Options,
     keys: &WriteKeys,
     bytes_per_second: Option<u64>,
     pins: &mut SnapshotPins,
 ) -> Result<Plan> {
-    let mut keyspaces = choose(client, options, keys).await?;
     let cluster_id = client.cluster_id().unwrap_or_default().to_owned();
     // Without a base this becomes a full backup, on which later incremental backups can build.
     let base = if options.is_incremental { latest(target, &cluster_id).await? } else { None };
@@ -388,9 +437,13 @@ async fn begin(
     Ok(plan)
 }
 
-async fn choose(client: &Client, options: &Options, keys: &WriteKeys) -> Result<Vec<PlannedKeyspace>> {
+async fn choose(
+    client: &Client,
+    mut keyspaces: Vec<admin::Keyspace>,
+    options: &Options,
+    keys: &WriteKeys,
+) -> Result<Vec<PlannedKeyspace>> {
     let admin = client.admin().latest();
-    let mut keyspaces = keyspaces::serving(client).await?;
     keyspaces.retain(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
     let tenants = keyspaces::tenants_of(client, &keyspaces).await?;
     keyspaces::choose(&mut keyspaces, &tenants, &options.keyspaces)?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kv_client::latest::Latest;
 use kv_client::latest::access::Tenant;
 use kv_client::latest::admin::{Catalog, GetCatalogRequest, Keyspace, KeyspaceState, ListKeyspacesRequest};
-use kv_client::{Admin, Client};
+use kv_client::{Admin, Client, ServiceError};
 
 use crate::error::{BackupError, ErrorContext as _, Result};
 
@@ -40,6 +40,18 @@ async fn current_id(client: &Client, name: &str) -> Result<Option<u32>> {
 /// If the cluster does not respond.
 pub async fn is_recreated(client: &Client, name: &str, id: u32) -> Result<bool> {
     Ok(current_id(client, name).await?.is_some_and(|current| current > id))
+}
+
+/// Returns whether an operation on the `listed` keyspaces may have failed because one of them was deleted.
+pub async fn was_deleted(client: &Client, listed: &[Keyspace], error: &BackupError) -> bool {
+    // The list may come from a node that has yet to learn of the deletion.
+    if let BackupError::Cluster { error, .. } = error
+        && matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. }))
+    {
+        return true;
+    }
+    let is_among = |now: &[Keyspace], old: &Keyspace| now.iter().any(|one| one.identity() == old.identity());
+    !listed.is_empty() && serving(client).await.is_ok_and(|now| !listed.iter().all(|old| is_among(&now, old)))
 }
 
 /// Refuses a keyspace that has replaced the one with which a restore began. Writes go by name, so they succeed in both.

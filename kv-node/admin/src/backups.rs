@@ -6,6 +6,7 @@
 //! Not here: creating a backup (kv-backup); storing schedules (kv-node-planner).
 
 mod work;
+mod copy;
 mod warning;
 mod restorable;
 pub mod due;

@@ -1,4 +1,5 @@
 //! A long operation fails if its keyspace is deleted and created again, instead of reporting success with keys missing.
+//! A backup of all keyspaces starts again.
 //!
 //! Not here: watches (`watch_lineage`), and resumed backups (`backup::resumed_backups`).
 
@@ -10,6 +11,7 @@ use std::task::Poll;
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_backup::create::{self, create};
+use kv_backup::listing;
 use kv_backup::progress::Progress;
 use kv_backup::restore::{self, restore};
 use kv_backup::target::Target;
@@ -130,6 +132,36 @@ async fn a_restore_fails_if_its_keyspace_is_recreated_meanwhile() -> Result<()> 
     let error = restoring.await.err().context("the restore has succeeded without its key")?.to_string();
     // On a slow machine, the suspended request may fail by itself.
     ensure!(error.contains("deleted and created again") || error.starts_with("restore the settings"), "{error}");
+    cluster.finish().await
+}
+
+/// The backup is suspended after more and more of its steps, until it finishes before the deletion.
+#[tokio::test]
+async fn a_backup_of_all_keyspaces_succeeds_whenever_one_of_them_is_deleted() -> Result<()> {
+    let cluster = single_node().await?;
+    let client = cluster.client().await?;
+    let (options, progress) = (create::Options::default(), Progress::default());
+    for steps in std::iter::successors(Some(3_u32), |steps| Some(steps + steps.div_ceil(kv_tier::choose(2, 10)))) {
+        let directory = tempfile::tempdir()?;
+        let target = Target::open(&directory.path().display().to_string(), true)?;
+        let name = format!("orders{steps}");
+        kvctl::expect(&cluster.endpoints(), &["keyspace", "create", &name, "--shards", "1", "--retention", "1h"], 0)
+            .await?;
+        let mut backup = create(&client, &target, &options, &progress);
+        let mut polls = 0;
+        let suspended = poll_fn(|context| {
+            polls += 1;
+            if polls > steps { Poll::Ready(None) } else { backup.as_mut().poll(context).map(Some) }
+        });
+        if let Some(finished) = timeout(HANG_TIMEOUT, suspended).await? {
+            ensure!(finished?.keyspaces.contains_key(&name));
+            break;
+        }
+        kvctl::expect(&cluster.endpoints(), &["keyspace", "delete", &name, "--yes"], 0).await?;
+        let manifest = timeout(HANG_TIMEOUT, backup).await?.with_context(|| format!("after {steps} steps"))?;
+        let listed = listing::list(&target).await?;
+        ensure!(manifest.keyspaces.contains_key("default") && listed.len() == 1, "after {steps} steps: {listed:?}");
+    }
     cluster.finish().await
 }
 

@@ -18,14 +18,10 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use kv_backup::archiving::{ArchiveEvent, KeyspaceEvent, archive_with_details};
 use kv_backup::baseline::Baselines;
 use kv_backup::coverage::{self, KeyspaceCoverage};
-use kv_backup::create::{Options, create};
 use kv_backup::error::{BackupError, Result};
-use kv_backup::keyspaces::{is_erased, serving, tenants_of};
 use kv_backup::listing::{self, BackupSelector, Listed};
 use kv_backup::manifest::Manifest;
-use kv_backup::progress::Progress;
 use kv_backup::prune::prune;
-use kv_backup::resume::unfinished_restores;
 use kv_backup::target::Target;
 use kv_client::latest::as_maintenance;
 use kv_client::{Client, Timestamp};
@@ -45,10 +41,10 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::copy::{Completed, back_up};
 use super::due::{BackupDue, due, due_now, latest_state};
 use super::restorable::Restorable;
 use super::target_check;
-use super::warning::warning;
 
 /// Interval between reads of the schedules from the catalog.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -99,21 +95,6 @@ async fn contained<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 async fn wait_for_store(target: &str) -> Result<()> {
     if target.starts_with("s3://") { Target::open(target, true)?.wait_until_available().await } else { Ok(()) }
-}
-
-/// A finished backup.
-struct Completed {
-    manifest: Manifest,
-    /// Why the backup may be incomplete; usually empty.
-    warning: String,
-}
-
-/// Returns the keyspaces that a schedule names, without deleted and erased ones. If none remains it returns all, so that
-/// the backup fails.
-fn remaining_keyspaces(schedule: &BackupSchedule, existing: &[String]) -> Vec<String> {
-    let (remaining, deleted): (Vec<String>, Vec<String>) =
-        schedule.keyspaces.iter().cloned().partition(|name| existing.contains(name));
-    if remaining.is_empty() { deleted } else { remaining }
 }
 
 /// Returns whether the archives of all keyspaces have passed a time, except those that are interrupted or have ended.
@@ -306,28 +287,7 @@ impl Worker {
                 log::warn!(schedule = schedule.name, %error, "cannot delete old backups");
             }
         }
-        let served = serving(&self.client).await?;
-        let tenants = tenants_of(&self.client, &served).await?;
-        let existing: Vec<String> =
-            served.into_iter().filter(|one| !is_erased(one, &tenants)).map(|one| one.name).collect();
-        let keyspaces = remaining_keyspaces(schedule, &existing);
-        // A restore may end or begin while the backup runs, so the markers are read before and after it.
-        let copied = if keyspaces.is_empty() { existing } else { keyspaces.clone() };
-        let before = unfinished_restores(&self.client, copied).await;
-        let options =
-            Options { keyspaces, is_incremental, users: schedule.users, whole_or_nothing: true, ..Options::default() };
-        let progress = Progress::new(Some(schedule.bytes_per_second).filter(|limit| *limit > 0));
-        let manifest = create(&self.client, &target, &options, &progress).await?;
-        let after = unfinished_restores(&self.client, manifest.keyspaces.keys().cloned().collect()).await;
-        let is_unfinished = |name: &&String| before.contains_key(*name) || after.contains_key(*name);
-        let unfinished: Vec<&String> = manifest.keyspaces.keys().filter(is_unfinished).collect();
-        let warning = warning(&manifest, &unfinished);
-        if !unfinished.is_empty() {
-            log::warn!(schedule = schedule.name, warning, "a backup has copied an unfinished restore");
-        } else if !warning.is_empty() {
-            log::warn!(schedule = schedule.name, warning, "a backup has copied an inconsistent standby");
-        }
-        Ok(Completed { manifest, warning })
+        back_up(&self.client, schedule, &target, is_incremental).await
     }
 
     /// Opens the target, and checks that it is the same storage that received the schedule's earlier backups.
