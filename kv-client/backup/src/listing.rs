@@ -252,8 +252,16 @@ pub async fn chain(target: &Target, manifest: Manifest) -> Result<Vec<Manifest>>
     let mut chain = vec![manifest];
     while let Some(base) = chain.last().and_then(|manifest| manifest.base.clone()) {
         let name = file(&base, MANIFEST);
-        let missing = || BackupError::damaged(format!("{name} is missing, and later incremental backups depend on it"));
-        chain.push(read(&name, &target.read_if_there(&name).await?.ok_or_else(missing)?)?);
+        let missing = || {
+            let id = chain.first().map_or("", |manifest| manifest.id.as_str());
+            BackupError::damaged(format!(
+                "the incremental backup {id} cannot be restored, because its base backup {base} was deleted or lost: \
+                 {name} is missing. Choose another backup with --backup, or another time with --at; kvctl backup list \
+                 shows those that can be restored"
+            ))
+        };
+        let bytes = target.read_if_there(&name).await?.ok_or_else(missing)?;
+        chain.push(read(&name, &bytes)?);
     }
     chain.reverse();
     Ok(chain)

@@ -295,7 +295,8 @@ pub async fn restore_keyspaces<'c>(
     let mut spans = KeySpans::new();
     for Selected { backup, .. } in selected.values() {
         if let MapEntry::Vacant(vacant) = chains.entry(backup.key()) {
-            let chain = vacant.insert(chain(location(backup.is_baseline), backup.manifest.clone()).await?);
+            let chain = chain(location(backup.is_baseline), backup.manifest.clone()).await;
+            let chain = vacant.insert(chain.map_err(|error| inventory.suggest_earlier_times(&selected, error))?);
             let wants = |name: &str| selected.get(name).is_some_and(|other| other.backup.key() == backup.key());
             let verified = verify_decrypting(location(backup.is_baseline), chain, wants, decryptor, progress);
             spans.extend(keys.explain(verified).await?);

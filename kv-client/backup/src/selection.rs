@@ -181,6 +181,26 @@ impl Inventory {
         Ok(Selection { keyspaces: selected.collect(), warnings })
     }
 
+    /// Adds the last earlier time of each keyspace to the `error` about a selected backup whose base is missing.
+    pub(crate) fn suggest_earlier_times(
+        &self,
+        selected: &BTreeMap<String, Selected<'_>>,
+        error: BackupError,
+    ) -> BackupError {
+        let BackupError::Damaged { mut damages } = error else { return error };
+        for (name, Selected { backup: broken, .. }) in selected.iter().filter(|(_, one)| !one.backup.is_intact) {
+            let id = broken.keyspace_id(name);
+            let earlier = self.newest_intact(name, broken.manifest.timestamp());
+            let Some(backup) = earlier.filter(|earlier| earlier.keyspace_id(name) == id) else { continue };
+            let timeline = id.and_then(|id| self.timelines.get(&id));
+            let reach = timeline.unwrap_or(&Timeline::default()).reach(backup.manifest.timestamp());
+            let candidate = Candidate { name, backup, timeline, reach, is_archived: true, is_deleted: false };
+            let last = format_time(candidate.last_restorable());
+            damages.push(format!("keyspace {name} can be restored with --only {name} --at {last}"));
+        }
+        BackupError::Damaged { damages }
+    }
+
     fn names<'a>(&'a self, request: &Request<'a>) -> BTreeSet<&'a str> {
         if !request.only.is_empty() {
             return request.only.iter().map(String::as_str).collect();

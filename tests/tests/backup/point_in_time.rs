@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
 use kv_backup::baseline::Baselines;
 use kv_backup::error::BackupError;
 use kv_backup::keyspaces::serving;
+use kv_backup::listing::Listed;
 use kv_backup::manifest::Manifest;
 use kv_backup::target::Target;
 use kv_client::{Client, Keyspace, Timestamp};
@@ -166,6 +167,27 @@ async fn deleted_recreated_new_and_stalled_keyspaces_do_not_delay_recovery_of_ot
     );
     fixture.cluster.finish().await?;
     other.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_needs_a_deleted_base_backup_names_it_and_an_earlier_time() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    let orders = fixture.create("orders", "1").await?;
+    for (keys, options) in [(0..1, &[][..]), (1..2, &[]), (2..3, &["--incremental"])] {
+        put(&orders, keys).await?;
+        fixture.run(&[&["backup", "create", &fixture.target, "--only", "orders"], options].concat()).await?;
+    }
+    let backups = kv_backup::listing::list(&Target::open(&fixture.target, false)?).await?;
+    let [_, Listed::Done(base), Listed::Done(_)] = &backups[..] else { bail!("{backups:?}") };
+    fixture.run(&["backup", "delete", &fixture.target, &base.id, "--yes"]).await?;
+
+    let restore = ["backup", "restore", &fixture.target, "--rename", "orders=copy", "--at"];
+    let refusal = kvctl::expect(&fixture.cluster.endpoints(), &[&restore[..], &["latest"]].concat(), 5).await?.stderr;
+    ensure!(refusal.contains(&format!("its base backup {} was deleted", base.id)), "{refusal}");
+    let advice = refusal.split_once("--only orders --at ").and_then(|(_, rest)| rest.split_whitespace().next());
+    fixture.run(&[&restore[..], &[advice.with_context(|| refusal.clone())?, "--only", "orders"]].concat()).await?;
+    ensure!(fixture.client.keyspace("copy").scan().count().await? == 1);
+    fixture.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
