@@ -5,6 +5,7 @@ mod audit_log;
 mod credential_ends;
 mod enable_security;
 mod encryption_at_rest;
+mod join_tokens;
 mod logins;
 mod old_catalog;
 mod permissions;

@@ -21,6 +21,7 @@ use kv_proto::pb::v1::{DeleteRangeRequest, ScanRequest, Session};
 use kv_tests::clients::{kvctl, raw};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
+use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
@@ -102,6 +103,49 @@ async fn a_cursor_is_refused_in_another_cluster_and_in_the_next_keyspace_with_it
         ensure!(raw::refusal(kv.delete_range(deletion.clone()).await)? == ServiceError::CursorMismatch);
     }
     rebuilt.finish().await?;
+    cluster.finish().await
+}
+
+/// Returns the identity that the console's form for the keyspace `default` submits, as fields of a JSON object.
+async fn console_form(address: &str, verb: &str) -> Result<String> {
+    let (_, page) = http::get(address, "/console/keyspaces").await?;
+    let start = format!("keyspace/{verb}?id=default");
+    let query = page.split_once(&start).and_then(|(_, rest)| rest.split('"').next()).context("no button")?;
+    let (_, form) = http::get(address, &format!("/console/forms/{start}{}", query.replace("&amp;", "&"))).await?;
+    let field = |name: &str| {
+        let value = form.split_once(&format!(r#"name="{name}" data-type="json" value=""#));
+        let value = value.and_then(|(_, rest)| rest.split('"').next()).with_context(|| form.clone())?;
+        anyhow::Ok(format!(r#""{name}": {value}"#))
+    };
+    Ok(format!("{}, {}", field("keyspace_id")?, field("generation")?))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_form_of_the_console_changes_only_the_keyspace_that_its_page_listed() -> Result<()> {
+    let cluster = single_node().await?;
+    let address = cluster.node(1).http_address();
+    let mut outdated = Vec::new();
+    for (verb, method, field) in
+        [("failover", "PATCH", r#""fast_failover": false"#), ("delete", "DELETE", r#""confirm": "default""#)]
+    {
+        let identity =
+            wait::until("the page to list the keyspace", HANG_TIMEOUT, || console_form(&address, verb)).await?;
+        outdated.push((verb, method, field, identity));
+    }
+    kvctl::recreate_keyspace(&cluster.endpoints(), "default").await?;
+    for (verb, method, field, identity) in outdated {
+        let submit = async |identity: &str| {
+            http::send(&address, method, "/v1/keyspaces/default", &format!("{{{field}, {identity}}}")).await
+        };
+        let refused = submit(&identity).await?;
+        ensure!(refused.body.contains("after the request was prepared"), "{refused:?}");
+        wait::until("a new form to be accepted", HANG_TIMEOUT, || async {
+            let response = submit(&console_form(&address, verb).await?).await?;
+            ensure!(response.status == 200, "{response:?}");
+            Ok(())
+        })
+        .await?;
+    }
     cluster.finish().await
 }
 

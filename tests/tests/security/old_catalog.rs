@@ -3,6 +3,7 @@
 //! Not here: long operations of clients across a recreation (`data::recreated_keyspaces`).
 
 mod ports;
+mod recovery;
 
 use std::fs;
 use std::path::PathBuf;
@@ -39,13 +40,13 @@ async fn with_empty_node(settings: Settings) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Lets node 2 learn the newest catalog, and then keeps it from saving another, until the returned directory is
+/// Lets a node learn the newest catalog, and then keeps it from saving another, until the returned directory is
 /// removed.
-async fn freeze_catalog(cluster: &Cluster) -> Result<PathBuf> {
+async fn freeze_catalog(cluster: &Cluster, node: usize) -> Result<PathBuf> {
     let newest = Admin::to(&cluster.node(1).address()).await?.catalog().await?.version;
-    let obstacle = cluster.node(2).data_dir().join("catalog.tmp");
-    wait::until("node 2 to have the newest catalog", HANG_TIMEOUT, || async {
-        ensure!(Admin::to(&cluster.node(2).address()).await?.catalog().await?.version >= newest);
+    let obstacle = cluster.node(node).data_dir().join("catalog.tmp");
+    wait::until("the node to have the newest catalog", HANG_TIMEOUT, || async {
+        ensure!(Admin::to(&cluster.node(node).address()).await?.catalog().await?.version >= newest);
         Ok(fs::create_dir(&obstacle)?)
     })
     .await?;
@@ -99,7 +100,7 @@ async fn no_request_through_a_node_with_an_old_catalog_touches_the_next_keyspace
     let mut subscriber = redis_connection(stale_redis, &key).await?;
     exchange(&mut subscriber, &[vec!["PSUBSCRIBE", "__key*"], vec!["SUBSCRIBE", "public"]], |_| ()).await?;
 
-    let obstacle = freeze_catalog(&cluster).await?;
+    let obstacle = freeze_catalog(&cluster, 2).await?;
     give_keyspaces_to(&cluster, "second", &KEYSPACES).await?;
     run(&cluster, "-k default put secret 1", 0).await?;
     run(&cluster, "-k etcd put secret 1", 0).await?;
@@ -173,7 +174,7 @@ async fn create_encrypted_keyspace(cluster: &Cluster, node: u64) -> Result<()> {
 async fn a_node_that_has_missed_an_erasure_gets_no_values_from_other_nodes() -> Result<()> {
     let mut cluster = with_empty_node(Settings::default()).await?;
     create_encrypted_keyspace(&cluster, 1).await?;
-    freeze_catalog(&cluster).await?;
+    freeze_catalog(&cluster, 2).await?;
     cluster.node_mut(2).stop().await?;
     run(&cluster, "tenant erase acme --confirm acme", 5).await?;
     cluster.node_mut(2).start().await?;

@@ -3,6 +3,8 @@
 //!
 //! Not here: switchovers that nothing disturbs (`replicate`).
 
+mod recreated;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -31,10 +33,10 @@ const ABORT: &str = "replicate promote --only default --yes";
 /// Protobuf fields that give a replication state another owner, and mark it as catching up.
 pub(super) const CATCHING_UP: &[u8] = b"\x11\x07\0\0\0\0\0\0\0\x28\x01";
 
-/// The requests that a relay holds: those that set one link, including the client's retries.
+/// The requests that a relay holds: those that contain a pattern, including the client's retries.
 struct Hold {
-    /// The encoded role and cluster ID of the link.
-    link: Vec<u8>,
+    /// Encoded fields, such as the role and the cluster ID of a link.
+    pattern: Vec<u8>,
     held: Notify,
     is_released: watch::Sender<bool>,
     /// The released request is not forwarded, and its connection is closed.
@@ -50,12 +52,15 @@ struct Relay {
 
 impl Relay {
     async fn start(target: &Site, other: &Site, role: LinkRole) -> Result<Self> {
+        let link = KeyspaceLink { role: role.into(), cluster_id: other.id.clone(), ..KeyspaceLink::default() };
+        Self::holding(target, link.encode_to_vec()).await
+    }
+
+    async fn holding(target: &Site, pattern: Vec<u8>) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?.to_string();
-        let link = KeyspaceLink { role: role.into(), cluster_id: other.id.clone(), ..KeyspaceLink::default() };
         let is_released = watch::Sender::new(false);
-        let hold =
-            Arc::new(Hold { link: link.encode_to_vec(), held: Notify::new(), is_released, is_lost: false.into() });
+        let hold = Arc::new(Hold { pattern, held: Notify::new(), is_released, is_lost: false.into() });
         let mut task = JoinSet::new();
         task.spawn(accept(listener, target.address.clone(), Arc::clone(&hold)));
         Ok(Self { address, hold, _task: task })
@@ -89,7 +94,7 @@ async fn forward(mut client: TcpStream, mut server: TcpStream, hold: Arc<Hold>) 
         let mut buffer = vec![0; 1 << 16];
         while let length @ 1.. = requests.read(&mut buffer).await? {
             let data = buffer.split_at(length).0;
-            if data.windows(hold.link.len()).any(|window| window == hold.link) {
+            if data.windows(hold.pattern.len()).any(|window| window == hold.pattern) {
                 hold.held.notify_one();
                 hold.is_released
                     .subscribe()

@@ -12,7 +12,7 @@ use kv_memory::Account;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
-use kv_proto::pb::v1::UserRange;
+use kv_proto::pb::v1::{KeyspaceIdentity, UserRange};
 use kv_proto::slot::Slot;
 use kv_values::commands::find;
 use kv_values::memory::Memory;
@@ -54,6 +54,8 @@ pub(crate) struct World {
     pub(crate) is_rate_limited: AtomicBool,
     /// This many of the next admissions are refused for a tenth of a second.
     pub(crate) short_refusals: AtomicU64,
+    /// The generation of the keyspace for which jobs are authorized.
+    pub(crate) generation: AtomicU64,
     /// The nodes report database 0 as a standby.
     pub(crate) is_standby: AtomicBool,
     pub(crate) lacks_leader: AtomicBool,
@@ -340,6 +342,12 @@ impl Caller for User {
             "a" => Some(Rights { read: own(), write: own(), ..Rights::default() }),
             _ => None,
         })
+    }
+
+    fn authorize(&self, database: u32, job: &mut Job) -> Result<(), ServiceError> {
+        job.rights = self.permissions(database)?;
+        job.keyspace = Some(KeyspaceIdentity { id: 3, generation: self.1.generation.load(SeqCst) });
+        Ok(())
     }
 
     fn admit(&self, _: u32, job: &mut Job) -> Result<(), ServiceError> {

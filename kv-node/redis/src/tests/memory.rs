@@ -146,6 +146,23 @@ async fn a_repeated_read_is_not_charged_again_and_keeps_its_permissions() {
     writer.check("INFO stats", "..keyspace_hits:2\r..").await;
 }
 
+/// Admission audits a read and applies the rate limit, so the refusals show that it has run.
+#[tokio::test]
+async fn every_repeated_read_is_admitted_again_if_its_database_has_become_another_keyspace() {
+    let cluster = small_cluster();
+    let [mut writer, mut slow, mut waiting] = [(); 3].map(|()| cluster.client(1));
+    writer.check(&format!("SET b {}", "x".repeat(VALUE_BYTES)), "OK").await;
+    slow.send("GET b").await;
+    cluster.until(|state| state.evaluated == 2).await;
+    waiting.send("GET b; GET {b}n").await;
+    until(async || cluster.world.memory().waiting() == 1).await;
+    cluster.until(|state| state.evaluated == 4).await;
+    cluster.world.generation.store(1, std::sync::atomic::Ordering::SeqCst);
+    cluster.world.is_rate_limited.store(true, std::sync::atomic::Ordering::SeqCst);
+    assert_eq!(slow.next().await.len(), VALUE_BYTES);
+    waiting.expect("..rate limit..; ..rate limit..").await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_stalled_client_is_disconnected_only_while_others_wait() {
     let cluster = small_cluster();

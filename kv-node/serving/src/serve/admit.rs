@@ -16,6 +16,7 @@ use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::pipeline_call::Request;
 use tokio::time::Instant;
 
@@ -114,9 +115,8 @@ impl Server {
         let view = self.shared.view.load();
         let header = requests::header(&request);
         // Admission fails with this error before it changes the request's session or values.
-        let lags = matches!(error, AccessError::Other(ServiceError::ShardNotFound { .. }))
-            && (knows_more(header, &view) || view.shard(ShardId(header.shard_id)).is_some())
-            && !view.is_gone(ShardId(header.shard_id));
+        let lags =
+            matches!(error, AccessError::Other(ServiceError::ShardNotFound { .. })) && may_find_shard(header, &view);
         let charge = || self.charge_request(&request, 0, requests::cost(&request) as usize, || false).ok();
         let Some(permit) = lags.then(charge).flatten() else {
             return ControlFlow::Break(self.not_admitted(&request, arrived, error));
@@ -137,4 +137,10 @@ impl Server {
             self.dispatch(AdmittedRequest { request, arrived, held_until: None, admission }, Vec::new()).await
         }))
     }
+}
+
+/// Returns whether a request whose shard was unknown can be admitted by `view` or a later catalog.
+pub(super) fn may_find_shard(header: &RequestHeader, view: &CatalogView) -> bool {
+    let shard = ShardId(header.shard_id);
+    (knows_more(header, view) || view.shard(shard).is_some()) && !view.is_gone(shard)
 }

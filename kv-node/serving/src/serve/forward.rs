@@ -124,7 +124,7 @@ fn onward(mut request: Request, cluster: String, keyspace: KeyspaceIdentity, dea
 mod tests {
     use std::time::Duration;
 
-    use kv_proto::pb::v1::{PutRequest, RequestHeader, Session};
+    use kv_proto::pb::v1::{ParticipateRequest, PutRequest, RequestHeader, Session};
 
     use super::*;
 
@@ -139,5 +139,12 @@ mod tests {
         assert_eq!((header.hops, header.session, &*header.cluster_id), (1, Some(session), "ours"));
         assert_eq!(header.keyspace_identity, Some(keyspace));
         assert!((4000..=5000).contains(&header.timeout_ms));
+    }
+
+    #[tokio::test]
+    async fn a_forwarded_step_of_a_transaction_names_no_keyspace_identity() {
+        let step = Request::Participate(ParticipateRequest::default());
+        let step = onward(step, "ours".to_owned(), KeyspaceIdentity { id: 2, generation: 7 }, Instant::now());
+        assert_eq!(requests::header(&step).keyspace_identity, None);
     }
 }

@@ -50,3 +50,10 @@ fn a_forged_cursor_reveals_nothing_of_another_keyspace() {
     let refused = requests::route(&routing, &Request::Scan(scan), &space).map(|(_, shard, _)| shard.id());
     assert_eq!(refused, Err(ServiceError::CursorMismatch));
 }
+
+#[test]
+fn a_request_for_an_unknown_shard_is_admitted_again_if_the_shard_is_new_or_has_just_arrived() {
+    let may_find =
+        |(shard_id, epoch)| admit::may_find_shard(&RequestHeader { shard_id, epoch, ..Default::default() }, &view());
+    assert_eq!([(9, 1), (4, 1), (9, 0)].map(may_find), [true, true, false]);
+}

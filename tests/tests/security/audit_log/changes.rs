@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use kv_client::latest::access::{
     CreateNodeTokenRequest, DeleteKeyRequest, ExportTenantKeysRequest, ImportTenantKeysRequest, ListUsersRequest,
-    SaveUserRequest,
+    QueryAuditRequest, SaveUserRequest,
 };
 use kv_proto::codec::BytesCodec;
 use kv_proto::encoded::encode;
@@ -18,8 +18,9 @@ use kv_tests::clients::schema::Schema;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::network::rules::{Party, Rule};
-use kv_tests::wait;
+use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
+use serde_json::Value;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request};
 
@@ -82,6 +83,39 @@ async fn a_change_has_its_event_after_its_client_has_left_or_its_node_has_crashe
     wait::until("all logs to be verified", HANG_TIMEOUT, || run(&cluster, 1, "audit verify", 0)).await?;
     let joins = events(&cluster, "Join").await?;
     ensure!(joins.iter().filter(|event| event["outcome"] == "ok").count() >= 2, "{joins:?}");
+    cluster.finish_storm().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_belongs_to_the_time_of_its_result_and_without_one_its_outcome_is_unknown() -> Result<()> {
+    let mut cluster = Cluster::start(one_node()).await?;
+    let admin = cluster.client().await?.admin().latest();
+    let file = cluster.node(1).data_dir().join(format!("audit/{:020}.jsonl", 1));
+    let (name, result_line, result_ms) = wait::until("a change that spans two milliseconds", HANG_TIMEOUT, || async {
+        let name = format!("user{}", rand::random::<u64>());
+        admin.save_user(SaveUserRequest { name: name.clone(), create: true, ..Default::default() }).await?;
+        let text = fs::read_to_string(&file)?;
+        let lines: Vec<&str> = text.lines().filter(|line| line.contains(&name)).collect();
+        let [intent, result] = lines[..] else { bail!("{lines:?}") };
+        let time = |line: &str| serde_json::from_str::<Value>(line)?["time_ms"].as_u64().context("no time");
+        ensure!(time(intent)? < time(result)?);
+        Ok((name, result.to_owned(), time(result)?))
+    })
+    .await?;
+    for (since_ms, until_ms, expected) in [(0, result_ms, 0), (result_ms, 0, 1)] {
+        let query = QueryAuditRequest { since_ms, until_ms, text: name.clone(), ..Default::default() };
+        let lines = admin.query_audit(query).await?.lines;
+        ensure!(lines.len() == expected, "from {since_ms} until {until_ms}: {lines:?}");
+    }
+
+    // The file ends as if the node had crashed during the commit.
+    let address = cluster.node(1).http_address();
+    ensure!(!http::get(&address, "/console/audit").await?.1.contains("outcome unknown"));
+    cluster.node_mut(1).kill().await?;
+    fs::write(&file, fs::read_to_string(&file)?.split_once(&result_line).context("the result is gone")?.0)?;
+    cluster.restart(1).await?;
+    let (_, page) = http::get(&address, "/console/audit").await?;
+    ensure!(page.matches("outcome unknown").count() == 1, "{page}");
     cluster.finish_storm().await
 }
 
