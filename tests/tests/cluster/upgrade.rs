@@ -5,6 +5,7 @@
 //!
 //! Not here: `kvctl upgrade run` (`rolling_upgrade`).
 
+mod access;
 mod mixed_builds;
 
 use std::path::PathBuf;
@@ -52,7 +53,8 @@ const THIRD: Release =
     Release { commit: released::THIRD, level: 15, refusal: Some("this build supports levels up to 15") };
 const FOURTH: Release =
     Release { commit: released::FOURTH, level: 21, refusal: Some("this build supports levels up to 21") };
-const FIFTH: Release = Release { commit: released::FIFTH, level: 25, refusal: None };
+const FIFTH: Release =
+    Release { commit: released::FIFTH, level: 25, refusal: Some("this build supports levels up to 25") };
 
 /// Settings with which a follower needs a snapshot after a short outage.
 fn with_short_logs() -> Settings {
