@@ -120,6 +120,7 @@ impl ShardRoute {
 pub struct Routes {
     cluster_id: Arc<str>,
     keyspace: KeyspaceId,
+    generation: Option<u64>,
     layout: Layout,
     shards: Vec<Arc<ShardRoute>>,
     /// There is one shard, and it holds every key.
@@ -141,7 +142,7 @@ pub(crate) enum Merged {
 impl Routes {
     fn new(cluster_id: Arc<str>, keyspace: KeyspaceId, layout: Layout, shards: Vec<Arc<ShardRoute>>) -> Self {
         let is_whole = matches!(shards.as_slice(), [only] if only.range.covers(&keys::keyspace_range(keyspace)));
-        Self { cluster_id, keyspace, layout, shards, is_whole, is_redis_copy: false, is_etcd: false }
+        Self { cluster_id, keyspace, generation: None, layout, shards, is_whole, is_redis_copy: false, is_etcd: false }
     }
 
     /// Returns the cluster's id.
@@ -154,6 +155,13 @@ impl Routes {
     #[must_use]
     pub fn keyspace(&self) -> KeyspaceId {
         self.keyspace
+    }
+
+    /// Distinguishes the keyspaces that have had this id, and grows when a recovery may have lost writes. `None` if the
+    /// responding node is of release 0.1.1 or earlier.
+    #[must_use]
+    pub fn generation(&self) -> Option<u64> {
+        self.generation
     }
 
     /// Whether keys are placed by slot or in order.
@@ -206,6 +214,7 @@ impl Routes {
         let layout = if answer.hashed { Layout::Hash } else { Layout::Range };
         let cluster_id = Arc::from(answer.cluster_id.as_str());
         Ok(Self {
+            generation: answer.generation,
             is_redis_copy: answer.is_redis_copy,
             is_etcd: answer.is_etcd,
             ..Self::new(cluster_id, KeyspaceId(answer.keyspace_id), layout, shards)
@@ -267,6 +276,7 @@ impl Routes {
         let position = shards.partition_point(|route| route.range.start() < received.range.start());
         shards.insert(position, received);
         Some(Self {
+            generation: self.generation,
             is_redis_copy: self.is_redis_copy,
             is_etcd: self.is_etcd,
             ..Self::new(self.cluster_id.clone(), self.keyspace, self.layout, shards)

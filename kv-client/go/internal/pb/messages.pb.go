@@ -649,6 +649,7 @@ type ListRoutesResponse struct {
 	Shards         []*ShardRoute          `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`
 	IsRedisCopy    bool                   `protobuf:"varint,7,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
 	IsEtcd         bool                   `protobuf:"varint,8,opt,name=is_etcd,json=isEtcd,proto3" json:"is_etcd,omitempty"`
+	Generation     *uint64                `protobuf:"varint,9,opt,name=generation,proto3,oneof" json:"generation,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -737,6 +738,13 @@ func (x *ListRoutesResponse) GetIsEtcd() bool {
 		return x.IsEtcd
 	}
 	return false
+}
+
+func (x *ListRoutesResponse) GetGeneration() uint64 {
+	if x != nil && x.Generation != nil {
+		return *x.Generation
+	}
+	return 0
 }
 
 type WatchRequest struct {
@@ -7274,7 +7282,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\areplies\x18\x01 \x03(\v2\".example.kv.internal.PipelineReplyR\areplies\x12\x1b\n" +
 	"\tcalls_max\x18\x02 \x01(\rR\bcallsMax\"O\n" +
 	"\x11ListRoutesRequest\x12:\n" +
-	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\"\xa7\x02\n" +
+	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\"\xdb\x02\n" +
 	"\x12ListRoutesResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12'\n" +
@@ -7285,7 +7293,11 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x06hashed\x18\x05 \x01(\bR\x06hashed\x127\n" +
 	"\x06shards\x18\x06 \x03(\v2\x1f.example.kv.internal.ShardRouteR\x06shards\x12\"\n" +
 	"\ris_redis_copy\x18\a \x01(\bR\visRedisCopy\x12\x17\n" +
-	"\ais_etcd\x18\b \x01(\bR\x06isEtcd\"\xa3\x01\n" +
+	"\ais_etcd\x18\b \x01(\bR\x06isEtcd\x12#\n" +
+	"\n" +
+	"generation\x18\t \x01(\x04H\x00R\n" +
+	"generation\x88\x01\x01B\r\n" +
+	"\v_generation\"\xa3\x01\n" +
 	"\fWatchRequest\x12\x19\n" +
 	"\bwatch_id\x18\x01 \x01(\x04R\awatchId\x127\n" +
 	"\x05start\x18\x02 \x01(\v2\x1f.example.kv.internal.StartWatchH\x00R\x05start\x124\n" +
@@ -8147,6 +8159,7 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 	if File_example_com_kv_internal_pb_messages_proto != nil {
 		return
 	}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[3].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[4].OneofWrappers = []any{
 		(*WatchRequest_Start)(nil),
 		(*WatchRequest_Stop)(nil),

@@ -384,6 +384,7 @@ impl KvService for Fake {
             hashed: false,
             is_redis_copy: false,
             is_etcd: false,
+            generation: None,
             shards: vec![route],
         }))
     }

@@ -240,6 +240,7 @@ impl KvService for Node {
                 hashed: inner.hashed,
                 is_redis_copy: false,
                 is_etcd: false,
+                generation: None,
                 shards: inner.shards.iter().map(|shard| inner.route(shard, shard.told)).collect(),
             }
         });

@@ -43,6 +43,7 @@ impl Server {
             hashed: space.layout == kv_proto::keys::Layout::Hash,
             is_redis_copy: space.is_redis_copy,
             is_etcd: space.is_etcd,
+            generation: Some(space.generation),
             shards: routes.collect(),
         })
     }

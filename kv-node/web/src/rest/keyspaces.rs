@@ -196,6 +196,7 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         pause_for_keyspace_id: None,
         replace_with_keyspace_id: None,
         detach_tenant: None,
+        etcd_generation: None,
     };
     one(&call, call.change(request).await?.keyspace).await
 }

@@ -984,7 +984,7 @@ class ListRoutesRequest(_message.Message):
     def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ...) -> None: ...
 
 class ListRoutesResponse(_message.Message):
-    __slots__ = ("cluster_id", "catalog_version", "keyspace", "keyspace_id", "hashed", "shards", "is_redis_copy", "is_etcd")
+    __slots__ = ("cluster_id", "catalog_version", "keyspace", "keyspace_id", "hashed", "shards", "is_redis_copy", "is_etcd", "generation")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     CATALOG_VERSION_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
@@ -993,6 +993,7 @@ class ListRoutesResponse(_message.Message):
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     IS_REDIS_COPY_FIELD_NUMBER: _ClassVar[int]
     IS_ETCD_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     catalog_version: int
     keyspace: str
@@ -1001,7 +1002,8 @@ class ListRoutesResponse(_message.Message):
     shards: _containers.RepeatedCompositeFieldContainer[ShardRoute]
     is_redis_copy: bool
     is_etcd: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., catalog_version: _Optional[int] = ..., keyspace: _Optional[str] = ..., keyspace_id: _Optional[int] = ..., hashed: _Optional[bool] = ..., shards: _Optional[_Iterable[_Union[ShardRoute, _Mapping]]] = ..., is_redis_copy: _Optional[bool] = ..., is_etcd: _Optional[bool] = ...) -> None: ...
+    generation: int
+    def __init__(self, cluster_id: _Optional[str] = ..., catalog_version: _Optional[int] = ..., keyspace: _Optional[str] = ..., keyspace_id: _Optional[int] = ..., hashed: _Optional[bool] = ..., shards: _Optional[_Iterable[_Union[ShardRoute, _Mapping]]] = ..., is_redis_copy: _Optional[bool] = ..., is_etcd: _Optional[bool] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class ShardRoute(_message.Message):
     __slots__ = ("shard_id", "epoch", "start", "end", "leader_node_id", "replicas", "keyspace_id")

@@ -130,6 +130,11 @@ pub(super) fn update(
         (role(keyspace) == LinkRole::Merges, "link.role", NO_MERGES),
         (keyspace.is_staging() && request.is_restoring == Some(false), "is_restoring", STAYS_CLOSED),
     ])?;
+    let is_outdated = request.etcd_generation.is_some_and(|seen| seen != etcd.generation);
+    if is_outdated && (etcd.is_restoring || request.is_restoring != Some(false)) {
+        let name = &keyspace.name;
+        return Err(refused(format!("another import or restore has filled and opened keyspace {name:?} meanwhile")));
+    }
     etcd.is_restoring = request.is_restoring.unwrap_or(etcd.is_restoring);
     // The restore could not write, so the keyspace would stay closed after a takeover.
     if etcd.is_restoring && is_closed_by_link(keyspace) {
@@ -140,7 +145,8 @@ pub(super) fn update(
         };
         return Err(refused(format!("keyspace {:?} {why}", keyspace.name)));
     }
-    if request.is_restoring == Some(false) || (is_closed_by_link(before) && !is_closed_by_link(keyspace)) {
+    let is_opened = request.is_restoring == Some(false) && !is_outdated;
+    if is_opened || (is_closed_by_link(before) && !is_closed_by_link(keyspace)) {
         raise_generation(&mut etcd, now_ms);
     }
     keyspace.etcd = Some(etcd);
@@ -236,6 +242,25 @@ mod tests {
         let restoring = Keyspace { etcd, ..keyspace(LinkRole::Unspecified) };
         let error = update(&mut Keyspace { etcd, ..standby }, &restoring, &Default::default(), 7).unwrap_err();
         assert!(error.to_string().contains("unfinished restore"), "{error}");
+    }
+
+    #[test]
+    fn a_request_of_an_earlier_generation_neither_closes_nor_opens_a_keyspace() {
+        let set = |was_restoring, is_restoring, seen| {
+            let etcd = Some(EtcdKeyspace { generation: 50, is_restoring: was_restoring, ..Default::default() });
+            let before = Keyspace { etcd, ..keyspace(LinkRole::Unspecified) };
+            let mut after = before.clone();
+            let request = UpdateKeyspaceRequest {
+                is_restoring: Some(is_restoring),
+                etcd_generation: Some(seen),
+                ..Default::default()
+            };
+            update(&mut after, &before, &request, 90).ok()?;
+            after.etcd.map(|etcd| (etcd.is_restoring, etcd.generation))
+        };
+        assert_eq!([set(false, true, 50), set(true, false, 50)], [Some((true, 50)), Some((false, 90))]);
+        assert_eq!([set(false, true, 49), set(true, true, 49), set(true, false, 49)], [None; 3]);
+        assert_eq!(set(false, false, 49), Some((false, 50)), "a repeated request succeeds without an effect");
     }
 
     #[test]

@@ -474,6 +474,7 @@ export interface ListRoutesResponse {
   shards: ShardRoute[];
   isRedisCopy: boolean;
   isEtcd: boolean;
+  generation?: bigint | undefined;
 }
 
 export interface ShardRoute {
@@ -5583,6 +5584,7 @@ function createBaseListRoutesResponse(): ListRoutesResponse {
     shards: [],
     isRedisCopy: false,
     isEtcd: false,
+    generation: undefined,
   };
 }
 
@@ -5614,6 +5616,12 @@ export const ListRoutesResponse: MessageFns<ListRoutesResponse> = {
     }
     if (message.isEtcd !== false) {
       writer.uint32(64).bool(message.isEtcd);
+    }
+    if (message.generation !== undefined) {
+      if (BigInt.asUintN(64, message.generation) !== message.generation) {
+        throw new globalThis.Error("value provided for field message.generation of type uint64 too large");
+      }
+      writer.uint32(72).uint64(message.generation);
     }
     return writer;
   },
@@ -5693,6 +5701,14 @@ export const ListRoutesResponse: MessageFns<ListRoutesResponse> = {
             }
 
             message.isEtcd = reader.bool();
+            continue;
+          }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.generation = reader.uint64() as bigint;
             continue;
           }
         }
