@@ -20,6 +20,7 @@ use kv_proto::schedules::ARCHIVE_RETENTION_SECONDS;
 use crate::encryption::tenants::DestinationTenants;
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::etcd;
+use crate::etcd::SeenKeyspace;
 use crate::manifest::{Manifest, Settings};
 use crate::redis_values::user_keys;
 use crate::resume::{Marker, Markers, Origin, SourceState};
@@ -118,6 +119,13 @@ impl Destinations {
 
     pub(crate) fn keyspace_id(&self, name: &str) -> Option<u32> {
         self.existing.get(name).map(|existing| existing.keyspace_id)
+    }
+
+    /// Returns the state of an etcd keyspace on which its closing and opening depend.
+    pub(crate) fn seen(&self, name: &str) -> SeenKeyspace {
+        let identity = self.identity(name);
+        let listed = self.listed.iter().find(|keyspace| keyspace.name == name && Some(keyspace.identity()) == identity);
+        listed.map_or(SeenKeyspace { identity, etcd_generation: None }, SeenKeyspace::of)
     }
 
     pub(crate) fn destination(&self, name: &str, backed_up: &Settings) -> Destination {

@@ -6,7 +6,7 @@
 //! Not here: the markers by which a restore continues (`resume`).
 
 use kv_client::Client;
-use kv_client::latest::admin::UpdateKeyspaceRequest;
+use kv_client::latest::admin::{Keyspace, UpdateKeyspaceRequest};
 use kv_proto::levels::{ETCD, ETCD_COPIES};
 use kv_proto::pb::v1::KeyspaceIdentity;
 
@@ -32,23 +32,63 @@ pub(crate) async fn require_level(client: &Client, required: u32, feature: &str)
     Err(BackupError::refused(why, "upgrade every node, and run `kvctl upgrade finish`"))
 }
 
-/// Closes a keyspace to its etcd clients.
-pub(crate) async fn begin_restore(client: &Client, name: &str, seen: Option<KeyspaceIdentity>) -> Result<()> {
-    set_restoring(client, name, seen, true).await.doing(|| format!("close keyspace {name} to etcd clients"))
+/// A keyspace as a command listed it before inspecting its content. Unknown parts are not compared.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SeenKeyspace {
+    pub(crate) identity: Option<KeyspaceIdentity>,
+    /// Grows whenever the keyspace is opened.
+    pub(crate) etcd_generation: Option<u64>,
 }
 
-/// Opens a restored keyspace to its etcd clients.
-pub(crate) async fn end_restore(client: &Client, name: &str, seen: Option<KeyspaceIdentity>) -> Result<()> {
-    set_restoring(client, name, seen, false).await.doing(|| format!("open keyspace {name} to etcd clients"))
+impl SeenKeyspace {
+    pub(crate) fn of(keyspace: &Keyspace) -> Self {
+        Self { identity: Some(keyspace.identity()), etcd_generation: keyspace.etcd.map(|etcd| etcd.generation) }
+    }
+
+    /// Returns whether the keyspace was replaced or opened since. An older record comes from a node that lags.
+    pub(crate) fn is_outdated_by(self, current: &Keyspace) -> bool {
+        let KeyspaceIdentity { id, generation } = current.identity();
+        self.identity.is_some_and(|seen| id > seen.id || generation > seen.generation)
+            || self.etcd_generation.zip(current.etcd).is_some_and(|(seen, etcd)| etcd.generation > seen)
+    }
+}
+
+/// Closes a keyspace to its etcd clients. Fails if it was replaced or opened since it was `seen`.
+pub(crate) async fn begin_restore(client: &Client, name: &str, seen: SeenKeyspace) -> Result<()> {
+    let closed = set_restoring(client, name, seen, true).await;
+    let closed = closed.doing(|| format!("close keyspace {name} to etcd clients"))?;
+    // A node of release 0.1.1 or earlier ignores the conditions.
+    if let Some(closed) = closed.filter(|closed| seen.is_outdated_by(closed)) {
+        end_restore(client, name, SeenKeyspace::of(&closed)).await?;
+        return Err(taken_over(name));
+    }
+    Ok(())
+}
+
+/// Opens a restored keyspace to its etcd clients, unless another command has done so since it was `seen`.
+pub(crate) async fn end_restore(client: &Client, name: &str, seen: SeenKeyspace) -> Result<()> {
+    set_restoring(client, name, seen, false).await.map(drop).doing(|| format!("open keyspace {name} to etcd clients"))
+}
+
+pub(crate) fn taken_over(name: &str) -> BackupError {
+    BackupError::refused(
+        format!("another command has replaced or opened keyspace {name} meanwhile"),
+        "if another run of this command has succeeded, nothing is left to do. Otherwise restore or import into a new \
+         keyspace",
+    )
 }
 
 async fn set_restoring(
     client: &Client,
     name: &str,
-    seen: Option<KeyspaceIdentity>,
+    seen: SeenKeyspace,
     is_restoring: bool,
-) -> kv_client::Result<()> {
-    let request =
-        UpdateKeyspaceRequest { name: name.to_owned(), is_restoring: Some(is_restoring), ..Default::default() };
-    client.admin().latest().update_keyspace(request.bound_to(seen)).await.map(drop)
+) -> kv_client::Result<Option<Keyspace>> {
+    let request = UpdateKeyspaceRequest {
+        name: name.to_owned(),
+        is_restoring: Some(is_restoring),
+        etcd_generation: seen.etcd_generation,
+        ..Default::default()
+    };
+    Ok(client.admin().latest().update_keyspace(request.bound_to(seen.identity)).await?.keyspace)
 }

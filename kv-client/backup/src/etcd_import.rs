@@ -3,8 +3,10 @@
 //! The steps are: close the keyspace to etcd clients, write a marker, write the keys, open the keyspace, and remove the
 //! marker. Opening raises the revisions and compacts.
 //!
-//! Invariants: a marker in an open keyspace means that all keys were written, so a repeated import never overwrites
-//! what clients wrote afterwards.
+//! Invariants:
+//! - a marker in an open keyspace means that all keys were written, so a repeated import never overwrites what clients
+//!   wrote afterwards;
+//! - an import closes and opens the keyspace only in the etcd generation in which it has inspected the keyspace.
 //!
 //! Not here: reading and validating the snapshot (kv-dumps, kvctl).
 
@@ -18,12 +20,11 @@ use kv_client::latest::{EtcdRevisions, etcd_revisions};
 use kv_client::{Client, Keyspace};
 use kv_proto::etcd::{LEASE_SECONDS_MAX, RAISE_PER_MS, raised_revision};
 use kv_proto::ids::LeaseId;
-use kv_proto::pb::v1::KeyspaceIdentity;
 use tokio::time::{Instant, sleep};
 
 use crate::copy::stored_entry;
 use crate::error::{BackupError, ErrorContext as _, Result, keyspace_not_found};
-use crate::etcd::{accepts_copies, begin_restore, end_restore};
+use crate::etcd::{SeenKeyspace, accepts_copies, begin_restore, end_restore, taken_over};
 use crate::keyspaces::{is_recreated, serving};
 pub use crate::leases::LeaseTtls;
 use crate::leases::NewLeases;
@@ -127,7 +128,7 @@ impl Found {
 pub struct Import<'a> {
     client: &'a Client,
     keyspace: Keyspace,
-    identity: KeyspaceIdentity,
+    seen: SeenKeyspace,
     markers: Markers<'a>,
     marker: Marker,
     stage: Stage,
@@ -173,7 +174,7 @@ impl<'a> Import<'a> {
         Ok(Self {
             client,
             keyspace,
-            identity: listed.identity(),
+            seen: SeenKeyspace::of(&listed),
             markers,
             marker,
             stage,
@@ -197,12 +198,14 @@ impl<'a> Import<'a> {
     pub async fn begin(&mut self) -> Result<()> {
         let name = self.keyspace.name();
         if !self.is_loaded() {
-            begin_restore(self.client, name, Some(self.identity)).await?;
-            await_leader(&self.keyspace, false).await?;
+            // A node of release 0.1.1 or earlier would close the keyspace without a condition.
+            self.check_not_taken_over().await?;
+            begin_restore(self.client, name, self.seen).await?;
+            self.await_leader(false).await?;
             let found = Found::read(&self.keyspace, &mut self.markers).await?;
             if self.stage == Stage::Unused && !found.is_empty && found.marker.is_none() {
                 // A client wrote just before the keyspace closed, so the import is refused.
-                end_restore(self.client, name, Some(self.identity)).await?;
+                end_restore(self.client, name, self.seen).await?;
             }
             self.stage = found.stage(name, &self.marker.state)?;
         }
@@ -232,9 +235,12 @@ impl<'a> Import<'a> {
             let lease_rows = std::mem::take(&mut self.lease_rows);
             self.write(lease_rows).await?;
             self.confirm().await?;
-            end_restore(self.client, self.keyspace.name(), Some(self.identity)).await?;
+            end_restore(self.client, self.keyspace.name(), self.seen).await?;
         }
-        let revision = await_leader(&self.keyspace, true).await?;
+        let revision = self.await_leader(true).await?;
+        if is_recreated(self.client, self.keyspace.name(), self.marker.state.keyspace_id).await? {
+            return Err(taken_over(self.keyspace.name()));
+        }
         self.markers.finish().await?;
         Ok(revision.unwrap_or_default())
     }
@@ -242,13 +248,38 @@ impl<'a> Import<'a> {
     /// Checks that the keyspace is still the same, closed, and this import's.
     async fn confirm(&mut self) -> Result<()> {
         let name = self.keyspace.name();
-        if is_recreated(self.client, name, self.marker.state.keyspace_id).await?
-            || revision(&self.keyspace).await?.is_some()
-        {
-            let why = format!("another command has replaced or opened keyspace {name} during the import");
-            return Err(BackupError::refused(why, "import into a new keyspace"));
+        self.check_not_taken_over().await?;
+        if revision(&self.keyspace).await?.is_some() {
+            return Err(taken_over(name));
         }
         self.markers.enter(name).await
+    }
+
+    async fn check_not_taken_over(&self) -> Result<()> {
+        let name = self.keyspace.name();
+        let keyspaces = serving(self.client).await?;
+        if keyspaces.iter().any(|current| current.name == name && self.seen.is_outdated_by(current)) {
+            return Err(taken_over(name));
+        }
+        Ok(())
+    }
+
+    /// Waits until the leader serves etcd clients, or refuses them. Returns the revision that it serves.
+    async fn await_leader(&self, is_open: bool) -> Result<Option<i64>> {
+        let deadline = Instant::now() + CATALOG_TIMEOUT;
+        while Instant::now() < deadline {
+            let revision = revision(&self.keyspace).await?;
+            if revision.is_some() == is_open {
+                return Ok(revision);
+            }
+            if !is_open {
+                self.check_not_taken_over().await?;
+            }
+            sleep(CATALOG_POLL_INTERVAL).await;
+        }
+        let name = self.keyspace.name();
+        let why = format!("the leader of keyspace {name} has an outdated catalog after {CATALOG_TIMEOUT:?}");
+        Err(BackupError::refused(why, "run `kvctl doctor` to find the cause, and repeat the import"))
     }
 }
 
@@ -263,20 +294,6 @@ async fn revisions(keyspace: &Keyspace) -> Result<Option<EtcdRevisions>> {
 
 async fn revision(keyspace: &Keyspace) -> Result<Option<i64>> {
     Ok(revisions(keyspace).await?.map(|revisions| revisions.current))
-}
-
-/// Waits until the leader serves etcd clients, or refuses them. Returns the revision that it serves.
-async fn await_leader(keyspace: &Keyspace, is_open: bool) -> Result<Option<i64>> {
-    let deadline = Instant::now() + CATALOG_TIMEOUT;
-    while Instant::now() < deadline {
-        let revision = revision(keyspace).await?;
-        if revision.is_some() == is_open {
-            return Ok(revision);
-        }
-        sleep(CATALOG_POLL_INTERVAL).await;
-    }
-    let why = format!("the leader of keyspace {} has an outdated catalog after {CATALOG_TIMEOUT:?}", keyspace.name());
-    Err(BackupError::refused(why, "run `kvctl doctor` to find the cause, and repeat the import"))
 }
 
 /// Refuses a source whose clients may remember revisions that a raise to `raised` would not compact.

@@ -330,7 +330,7 @@ pub async fn restore_keyspaces<'c>(
         let origin = Origin { command: command.to_owned(), backup_id: start.id.clone(), timestamp };
         mark(&mut markers, &jobs, &origin, &existing).await?;
         for job in jobs.iter().filter(|job| job.source.last.settings.is_etcd && job.work != Work::Skip) {
-            etcd::begin_restore(client, job.source.to, existing.identity(job.source.to)).await?;
+            etcd::begin_restore(client, job.source.to, existing.seen(job.source.to)).await?;
         }
     }
     let archive = (options.at != At::Backup).then_some(&inventory);
@@ -437,7 +437,7 @@ async fn write_all(
             if source.last.settings.is_etcd && !job.is_staged {
                 // If another restore has taken the keyspace over, it must stay closed.
                 markers.enter(source.to).await?;
-                etcd::end_restore(client, source.to, seen).await?;
+                etcd::end_restore(client, source.to, destinations.seen(source.to)).await?;
             }
             markers.leave(source.to).await?;
             written

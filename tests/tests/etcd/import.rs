@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kv_backup::etcd_import::{Fingerprint, Import, LeaseTtls, Source};
 use kv_client::latest::admin::UpdateKeyspaceRequest;
 use kv_proto::limits::KEY_BYTES_MAX;
 use kv_tests::cluster::Cluster;
@@ -80,6 +81,44 @@ async fn an_imported_etcd_snapshot_has_its_keys_leases_and_higher_revisions() ->
         run(&cluster, &format!("-k {name} get old/empty"), 0).await?;
         run(&cluster, &format!("keyspace delete {name} --yes"), 0).await?;
     }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_that_another_has_overtaken_does_not_close_the_live_store() -> Result<()> {
+    let cluster = Cluster::start(one_node()).await?;
+    let etcd = create(&cluster, "").await?;
+    let client = cluster.client().await?;
+    let admin = client.admin().latest();
+    let inspect = || {
+        let source = Source {
+            command: String::new(),
+            revision: 1,
+            fingerprint: Fingerprint::default(),
+            leases: LeaseTtls::default(),
+        };
+        Import::check(&client, STORE, source)
+    };
+    // Two imports are delayed after their checks: one has found the store unused, and one has found it closed.
+    let found_unused = inspect().await?;
+    let mut close = UpdateKeyspaceRequest { name: STORE.to_owned(), is_restoring: Some(true), ..Default::default() };
+    let closed = admin.update_keyspace(close.clone()).await?.keyspace;
+    await_closed(&etcd, "unfinished").await?;
+    let found_closed = inspect().await?;
+    let file = tempfile::NamedTempFile::new()?;
+    fs::copy(recorded("etcd-3.7.db"), file.path())?;
+    run(&cluster, &format!("-k store import {}", file.path().display()), 0).await?;
+    let etcd = connect(&cluster, 1).await?;
+    let revision = etcd.put("/live", "1").await?;
+
+    for mut delayed in [found_unused, found_closed] {
+        let error = delayed.begin().await.err().context("the delayed import has begun")?;
+        ensure!(error.to_string().contains("opened keyspace"), "{error}");
+    }
+    // The request itself may be what is delayed.
+    close.etcd_generation = closed.and_then(|keyspace| keyspace.etcd).map(|etcd| etcd.generation);
+    ensure!(admin.update_keyspace(close).await.is_err(), "a delayed request has closed the store");
+    ensure!(etcd.put("/live", "2").await? == revision + 1, "the revisions were raised again");
     cluster.finish().await
 }
 
