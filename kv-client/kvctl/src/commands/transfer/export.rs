@@ -38,6 +38,7 @@ use crate::io::file_format::{self, FileFormat};
 use crate::io::progress::Progress;
 
 mod collections;
+mod journals;
 mod writer;
 
 const READING_PAGES: &str = "export of a Redis collection (its pages lie outside every key prefix)";
@@ -256,14 +257,16 @@ enum Destination {
     /// Directly to a pipe, a device or standard output.
     Stream,
     /// To a temporary file, which is renamed to this path at the end.
-    TempFile(NamedTempFile, PathBuf),
+    TempFile(NamedTempFile, PathBuf, FileFormat),
 }
 
 impl Destination {
     fn commit(self, overwrite: bool) -> Result<(), Failure> {
-        let Self::TempFile(written, file) = self else { return Ok(()) };
+        let Self::TempFile(written, file, format) = self else { return Ok(()) };
         let write_failure = |error: io::Error| Failure::local("write", &file, &error);
         written.as_file().sync_all().map_err(write_failure)?;
+        let takes_name = overwrite || !file.exists();
+        let _lock = if format == FileFormat::Sqlite && takes_name { journals::remove(&file)? } else { None };
         let named = if overwrite { written.persist(&file) } else { written.persist_noclobber(&file) };
         match named {
             Ok(_) => Ok(()),
@@ -322,7 +325,7 @@ fn open(args: &ExportArgs, format: FileFormat) -> Result<(Writer, Destination), 
         Some(writer) => writer,
         None => Writer::database(temp_file.path()).map_err(write_failure)?,
     };
-    Ok((writer, Destination::TempFile(temp_file, file)))
+    Ok((writer, Destination::TempFile(temp_file, file, format)))
 }
 
 #[cfg(test)]
@@ -356,6 +359,41 @@ mod tests {
             assert!(printed.contains("kvctl mirror") && !printed.contains("sesame"), "{printed}");
         }
         assert_eq!(args("password=reset.csv".into(), false).format(), Ok(FileFormat::Csv));
+    }
+
+    #[test]
+    fn the_journal_of_an_earlier_database_never_stays_beside_an_export() {
+        let export = |file: &Path, overwrite| {
+            let (mut writer, destination) = open(&args(file.to_owned(), overwrite), FileFormat::Sqlite).unwrap();
+            writer.write(&[ExportEntry { key: "new".into(), value: "v".into(), expires_ms: None }]).unwrap();
+            writer.finish().unwrap();
+            destination.commit(overwrite)
+        };
+        // The second transaction exceeds the cache, so that a rollback journal is written and synced.
+        let changes = "CREATE TABLE entries (key); INSERT INTO entries VALUES ('old'); PRAGMA cache_size = 1;
+            BEGIN; INSERT INTO entries VALUES (zeroblob(500000))";
+        for (mode, journal) in [("WAL", "a.db-wal"), ("DELETE", "a.db-journal")] {
+            let used = tempfile::tempdir().unwrap();
+            let other = rusqlite::Connection::open(used.path().join("a.db")).unwrap();
+            other.query_row(&format!("PRAGMA journal_mode = {mode}"), (), |_| Ok(())).unwrap();
+            other.execute_batch(changes).unwrap();
+            // A copy is what a killed program leaves behind. The user may have deleted the database since.
+            for names in [&["a.db", journal][..], &[journal]] {
+                let left = tempfile::tempdir().unwrap();
+                for name in names {
+                    std::fs::copy(used.path().join(name), left.path().join(name)).unwrap();
+                }
+                let file = left.path().join("a.db");
+                export(&file, file.exists()).unwrap();
+                assert_eq!(left.path().read_dir().unwrap().count(), 1, "{names:?}");
+                let database = rusqlite::Connection::open(file).unwrap();
+                let keys = database.query_row("SELECT group_concat(key) FROM entries", (), |row| row.get(0));
+                assert_eq!(keys, Ok("new".to_owned()));
+            }
+            let refusal = export(&used.path().join("a.db"), true).unwrap_err();
+            assert!(refusal.to_string().contains(journal), "{refusal}");
+            other.execute_batch("COMMIT").unwrap();
+        }
     }
 
     #[test]
