@@ -21,6 +21,8 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub(crate) struct Input {
     file: Arc<File>,
     buffer: Arc<Mutex<BufReader<Arc<File>>>>,
+    /// The length of a regular file when it was opened.
+    first_length: Option<u64>,
 }
 
 impl Input {
@@ -53,7 +55,8 @@ impl Input {
     fn new(file: File) -> Self {
         let file = Arc::new(file);
         let buffer = BufReader::with_capacity(BUFFER_BYTES, file.clone());
-        Self { file, buffer: Arc::new(Mutex::new(buffer)) }
+        let input = Self { file, buffer: Arc::new(Mutex::new(buffer)), first_length: None };
+        Self { first_length: input.length(), ..input }
     }
 
     /// Returns the length in bytes if the input is a regular file.
@@ -74,6 +77,10 @@ impl Input {
             taken.extend_from_slice(part);
             let count = part.len();
             buffer.consume(count);
+            // A program that replaces a file in place truncates it first, which looks like the end of the input.
+            if count == 0 && self.length() < self.first_length {
+                return Err(io::Error::other("the file became shorter while it was read"));
+            }
             if count == 0 || end.is_some() {
                 break;
             }
@@ -112,4 +119,19 @@ impl Input {
 fn is_readable(file: &File, timeout: Option<&Timespec>) -> io::Result<bool> {
     let ready = retry_on_intr(|| poll(&mut [PollFd::new(file, PollFlags::IN)], timeout))?;
     Ok(ready > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_file_that_is_truncated_while_it_is_read_does_not_just_end() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "first\nsecond\n").unwrap();
+        let input = Input::open(file.path()).await.unwrap();
+        std::fs::write(file.path(), "first\n").unwrap();
+        assert_eq!(input.take(Some(b'\n'), 100).await.unwrap(), b"first\n");
+        assert!(input.take(Some(b'\n'), 100).await.unwrap_err().to_string().contains("became shorter"));
+    }
 }
