@@ -8,5 +8,6 @@ mod mirror_rows;
 mod replicate;
 mod replicate_end;
 mod replicate_orders;
+mod resumed_imports;
 mod slow_links;
 mod standby_copies;

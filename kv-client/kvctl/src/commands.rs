@@ -9,4 +9,5 @@ pub(crate) mod backup;
 pub(crate) mod security;
 pub(crate) mod diagnose;
 pub(crate) mod cluster;
+mod resume;
 mod write_rules;

@@ -268,11 +268,13 @@ async fn an_interrupted_import_resumes_at_the_key_that_it_names() -> Result<()> 
     kill_process(pid, Signal::INT)?;
     let message = String::from_utf8(import.wait_with_output().await?.stderr)?;
     let (_, rest) = message.split_once("resume with --from-key ").with_context(|| message.clone())?;
-    let key = rest.split_whitespace().next().context("no key")?;
+    let resume = format!("import @/data.csv --temp-dir @ --from-key {}", rest.trim());
     site.restart(None).await?;
     ensure!(site.content("default").await?.len() < expected.len(), "nothing is left to import");
     let before = site.cluster.counter_total(INGESTED_FILES).await?;
-    site.expect(&format!("import @/data.csv --temp-dir @ --from-key {key}"), 0).await?;
+    let refusal = site.expect(&format!("{resume} --prefix other/"), 1).await?;
+    ensure!(refusal.contains("has changed"), "{refusal}");
+    site.expect(&resume, 0).await?;
     ensure!(site.verify("default", &expected).await? > before, "the remaining keys were not ingested");
 
     site.expect("keyspace create range --range", 0).await?;

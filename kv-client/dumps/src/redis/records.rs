@@ -25,6 +25,8 @@ pub struct Reader<R = File> {
     /// The database that the caller requested.
     database: u64,
     now_ms: u64,
+    /// The keys of the requested database so far, including the skipped ones.
+    position: u64,
     /// The database of the keys that follow.
     selected: u64,
     /// The next key's expiry time.
@@ -46,6 +48,7 @@ impl<R: Read + Seek> Reader<R> {
             family,
             database: 0,
             now_ms: now_ms(),
+            position: 0,
             selected: 0,
             expires_ms: None,
             templates: Templates::new(),
@@ -68,6 +71,13 @@ impl<R> Reader<R> {
     #[must_use]
     pub fn at(self, now_ms: u64) -> Self {
         Self { now_ms, ..self }
+    }
+
+    /// Returns the number of the last entry among all keys of its database, from 1. Skipped keys are counted, so the
+    /// number does not depend on the time.
+    #[must_use]
+    pub fn position(&self) -> u64 {
+        self.position
     }
 
     /// Returns counts of the data read and skipped so far.
@@ -172,6 +182,7 @@ impl<R: Read> Reader<R> {
             *self.summary.other_databases.entry(self.selected).or_default() += 1;
             return Ok(None);
         }
+        self.position += 1;
         if expires_ms.is_some_and(|time| time <= self.now_ms) {
             self.summary.expired += 1;
             return Ok(None);

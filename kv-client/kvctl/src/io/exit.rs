@@ -264,6 +264,11 @@ impl Failure {
         if self.advice.is_empty() { self.advise(advice) } else { self }
     }
 
+    /// Returns whether this is the hint.
+    pub(crate) fn advises(&self, advice: &str) -> bool {
+        self.advice == advice
+    }
+
     /// Returns the cause without the operation's name.
     pub(crate) fn message(&self) -> &str {
         &self.message

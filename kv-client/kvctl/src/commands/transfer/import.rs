@@ -12,7 +12,6 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kv_backup::keyspaces::is_recreated;
 use kv_backup::redis_values::Mode;
 use kv_client::ServiceError;
 use kv_proto::redis_rows::{collection_type, database};
@@ -31,7 +30,7 @@ use self::sorting::SortArgs;
 use self::source::SourceFormat;
 use self::table::{CsvLayout, CsvOptions};
 use self::transform::RecordTransform;
-use crate::commands::backup::target::failed;
+use crate::commands::resume::{Destination, ResumeToken, Resumption, SourceProof};
 use crate::commands::transfer::redis::address::is_url;
 use crate::commands::transfer::redis::import::TypedArgs;
 use crate::commands::write_rules::WriteRules;
@@ -42,6 +41,7 @@ use crate::io::progress::Progress;
 
 // The writers come first, then the readers, and their shared modules.
 pub(crate) mod fuzzing;
+mod options;
 mod migration;
 mod report;
 mod sorting;
@@ -71,6 +71,8 @@ mod record;
 #[cfg(test)]
 mod tests;
 
+const RESTART_HINT: &str = "import the whole source again, without --from-line, --from-key and --resume-token";
+
 /// The result of a reader.
 type ReadResult = Result<LeftOut, Failure>;
 
@@ -89,6 +91,9 @@ pub(crate) struct ImportArgs {
     /// Skip to this line (SQLite: row; dump: entry), to resume after a failure
     #[arg(long, value_name = "LINE", default_value_t = 1)]
     from_line: u64,
+    /// From the hint of a failed import: refuse to resume it if its source or its keyspace has changed
+    #[arg(long, value_name = "TOKEN")]
+    resume_token: Option<ResumeToken>,
     /// Prefix to add to each key, in --key-encoding
     #[arg(long, short)]
     prefix: Option<String>,
@@ -121,63 +126,8 @@ impl ImportArgs {
         }
     }
 
-    /// Refuses the options that would have no effect on an import from PostgreSQL.
-    fn check_postgres(&self) -> Result<(), Failure> {
-        if self.from_line != 1 {
-            let failure = Failure::usage("--from-line does not apply to PostgreSQL, whose rows have no fixed order");
-            return Err(failure.advise("run the whole import again; --if-absent keeps the keys that exist"));
-        }
-        let options = [
-            ("--format", self.file_format.is_some()),
-            ("--from-key", self.sort.from_key.is_some()),
-            ("--database", self.database.is_some()),
-            ("--typed", self.databases.is_for_file()?),
-        ];
-        let given = options.into_iter().find_map(|(option, is_given)| is_given.then_some(option));
-        match given.or_else(|| self.layout.given_option()) {
-            Some(option) => Err(Failure::usage(format!("{option} does not apply to an import from PostgreSQL"))),
-            None => Ok(()),
-        }
-    }
-
-    /// Refuses the options that select columns if the file has none.
-    fn check_columns(&self, source: SourceFormat) -> Result<(), Failure> {
-        let (given, what) = match source {
-            SourceFormat::JsonObject => {
-                let key_column = self.chosen.key_column.as_ref().map(|_| "--key-column");
-                (key_column.or_else(|| self.chosen.expiry_option()), "--format json-object")
-            }
-            SourceFormat::Rdb | SourceFormat::Etcd | SourceFormat::EtcdJson => (self.chosen.expiry_option(), "a dump"),
-            SourceFormat::Jsonl | SourceFormat::Csv | SourceFormat::Tsv | SourceFormat::Sqlite => return Ok(()),
-        };
-        given.map_or(Ok(()), |option| Err(Failure::usage(format!("{option} does not apply to {what}"))))
-    }
-
-    /// Refuses the options that would leave an etcd keyspace with a part of a snapshot.
-    fn check_migration(&self) -> Result<(), Failure> {
-        let given = [
-            ("--from-line", self.from_line != 1),
-            ("--from-key", self.sort.from_key.is_some()),
-            ("--if-absent", self.if_absent),
-        ];
-        let Some((option, _)) = given.into_iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
-        let failure = Failure::usage(format!("{option} does not apply to an etcd snapshot for an etcd keyspace"));
-        Err(failure.advise("import the whole snapshot into a new keyspace; after an interruption, repeat that command"))
-    }
-
-    /// Refuses the options that would have no effect on an import into the Redis databases.
-    fn check_typed(&self) -> Result<(), Failure> {
-        let given = [
-            ("--dry-run", self.dry_run),
-            ("--from-line", self.from_line != 1),
-            ("--from-key", self.sort.from_key.is_some()),
-            ("--prefix", self.prefix.is_some()),
-            ("--if-absent", self.if_absent),
-        ];
-        let given = given.into_iter().find_map(|(option, is_given)| is_given.then_some(option));
-        let Some(option) = given.or_else(|| self.chosen.expiry_option()) else { return Ok(()) };
-        let advice = if self.dry_run { "`kvctl redis check URL` checks a server for compatibility" } else { "" };
-        Err(Failure::usage(format!("{option} does not apply to an import into the Redis databases")).advise(advice))
+    fn resumption(&self) -> Resumption<'_> {
+        Resumption { from_line: self.from_line, from_key: self.sort.from_key.as_deref(), token: self.resume_token }
     }
 }
 
@@ -251,6 +201,20 @@ impl Context {
         origin: SourceInfo,
         read: impl FnOnce(&mut Sink) -> ReadResult + Send + 'static,
     ) -> Result<Exit, Failure> {
+        let destination = Destination::new(self, &self.global.keyspace, RESTART_HINT);
+        match Box::pin(self.load_into(&destination, args, origin, read)).await {
+            Err(failure) if !args.dry_run => Err(destination.correct_hint(failure).await),
+            result => result,
+        }
+    }
+
+    async fn load_into(
+        &self,
+        destination: &Destination<'_>,
+        args: &ImportArgs,
+        origin: SourceInfo,
+        read: impl FnOnce(&mut Sink) -> ReadResult + Send + 'static,
+    ) -> Result<Exit, Failure> {
         let SourceInfo { locator, text_bytes, file_bytes, skips_invalid, can_resume } = origin;
         // A dry run works without a cluster, but a reachable cluster must have the keyspace.
         let keyspace_id = match self.here().routes().await {
@@ -264,6 +228,12 @@ impl Context {
             None => database(&self.global.keyspace).is_some(),
         };
         let mut prefix = args.prefix.as_deref().map(|prefix| self.key(prefix)).transpose()?.unwrap_or_default();
+        let proof = SourceProof::new(args.resumption(), &prefix, RESTART_HINT)?;
+        if let Some(token) = args.resume_token {
+            destination.bind_to(token.keyspace).await?;
+        } else if keyspace_id.is_some() {
+            destination.bind().await.map_err(|error| error.read("import"))?;
+        }
         // In a Redis database the prefix belongs before the Redis key, not before the key of each row.
         let mut collections = is_redis.then(|| Collections::new(self.here(), args.mode(), std::mem::take(&mut prefix)));
         if collections.is_some() && args.sort.from_key.is_some() {
@@ -276,14 +246,18 @@ impl Context {
             Some(whole) => Progress::bytes(&self.output, whole),
             None => Progress::endless(&self.output),
         };
-        let (mut chunks, reader) = begin_reading(locator.clone(), args.from_line, read);
-        let mut loader = Loader::new(self, args.if_absent);
+        let (mut chunks, reader) = begin_reading(locator.clone(), proof.first_line(), read);
+        let mut loader = Loader::new(self, destination, proof, args.if_absent);
         let mut stats = InputStats::default();
         let mut rules =
             if keyspace_id.is_none() && args.dry_run { WriteRules::Ordinary } else { WriteRules::NotFetched };
         loader.can_resume = can_resume;
-        while let Some(chunk) = loader.drive_until(chunks.recv()).await? {
-            if let Some(file_bytes) = sortable_bytes.take() {
+        while let Some(mut chunk) = loader.drive_until(chunks.recv()).await? {
+            loader.admit(&mut chunk).await?;
+            if chunk.found.iter().any(Result::is_ok) && !args.dry_run {
+                destination.bind().await.map_err(|error| error.write("import"))?;
+            }
+            if let Some(file_bytes) = sortable_bytes.take_if(|_| !chunk.found.is_empty()) {
                 sorting = self.begin_sorting(&args.sort, file_bytes, &chunk, prefix.len()).await?;
                 if sorting.is_some() {
                     loader.expect_sorted();
@@ -369,7 +343,11 @@ impl Context {
         let read =
             reader.await.unwrap_or_else(|error| Err(Failure::local("read", Path::new(&locator.file), &error.into())));
         match read {
-            Ok(left_out) => stats.left_out = left_out,
+            Ok(left_out) => {
+                loader.proof.verify()?;
+                stats.expired += left_out.expired;
+                stats.left_out = left_out;
+            }
             // Report the fatal error together with the earlier results.
             Err(failure) if args.dry_run && failure.exit == Exit::Usage && stats.entries + stats.faults > 0 => {
                 stats.note(&failure);
@@ -399,12 +377,8 @@ impl Context {
             }
         }
         drop(progress);
-        // Writes go by name, so they succeed in a keyspace that has replaced the first one.
-        if let Some(first) = keyspace_id.filter(|_| !args.dry_run)
-            && is_recreated(&self.client, &self.global.keyspace, first.0).await.map_err(failed)?
-        {
-            let why = "the keyspace was deleted and created again during the import, and may lack entries";
-            return Err(Failure::no("REFUSED", why).advise("import the whole source again"));
+        if !args.dry_run {
+            destination.confirm().await?;
         }
         stats.left_out.descriptions.iter().for_each(|what| self.output.note(&format!("not imported: {what}")));
         if stats.left_out.needs_typed_import {

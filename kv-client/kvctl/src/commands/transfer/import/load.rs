@@ -25,7 +25,8 @@ use kv_proto::limits::{ENTRY_OVERHEAD_BYTES, VALUE_BYTES_MAX};
 use kv_view::human;
 
 use super::consumers::take_consumer_state;
-use super::record::Record;
+use super::record::{Chunk, Record, RecordError};
+use crate::commands::resume::{Destination, SourceProof};
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
 
@@ -39,6 +40,9 @@ const CONCURRENT_GROUPS: usize = 3;
 
 /// Maximum conditional writes in flight per group, well below the limit per client.
 const CONDITIONAL_MAX: usize = 512;
+
+/// The positions whose resume tokens are kept. Only a long run of entries that are not written exceeds it.
+const RESUMABLE_POSITIONS_MAX: usize = 1 << 20;
 
 /// Counts of completed writes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -104,6 +108,13 @@ struct SortedLoad {
 /// A pipelined writer of imported entries.
 pub(super) struct Loader<'a> {
     context: &'a Context,
+    destination: &'a Destination<'a>,
+    /// Issues the tokens of the hints, and verifies that of a resumed import.
+    pub(super) proof: SourceProof,
+    /// Whether the proof covers the whole source instead of its entries.
+    has_source_digest: bool,
+    /// The position of the last entry that was admitted.
+    last_admitted: u64,
     limiter: Limiter,
     if_absent: bool,
     sorted: Option<SortedLoad>,
@@ -128,11 +139,20 @@ pub(super) struct Loader<'a> {
 
 impl<'a> Loader<'a> {
     /// Creates a writer for the command's keyspace. With `if_absent`, it writes only keys that do not exist.
-    pub(super) fn new(context: &'a Context, if_absent: bool) -> Self {
+    pub(super) fn new(
+        context: &'a Context,
+        destination: &'a Destination<'a>,
+        proof: SourceProof,
+        if_absent: bool,
+    ) -> Self {
         let pending = Group::default();
         let sent = FuturesUnordered::new();
         Self {
             context,
+            destination,
+            proof,
+            has_source_digest: false,
+            last_admitted: 0,
             limiter: Limiter::new(context.global.timeout),
             if_absent,
             sorted: None,
@@ -153,6 +173,38 @@ impl<'a> Loader<'a> {
     pub(super) fn expect_sorted(&mut self) {
         let writer = Rc::new(SortedWriter::new(self.limiter.clone(), self.context.here()));
         self.sorted = Some(SortedLoad { writer, unfinished: BTreeMap::new(), latest: None });
+    }
+
+    /// Adds a chunk to the proof, and removes the entries that an earlier run has written. All earlier chunks must have
+    /// been handled.
+    pub(super) async fn admit(&mut self, chunk: &mut Chunk) -> Result<(), Failure> {
+        if self.proof.remembered_lines() > RESUMABLE_POSITIONS_MAX {
+            self.finish().await?;
+            self.next = self.next.max(self.last_admitted);
+        }
+        let in_flight = self.in_flight.values().next().map(|(first, _)| *first);
+        let unfinished = [in_flight, self.pending.first(), self.open_elsewhere].into_iter().flatten();
+        self.proof.forget_before(unfinished.fold(self.next, u64::min));
+        if let Some(digest) = chunk.source_digest.filter(|_| !self.has_source_digest) {
+            self.proof.include(&digest.to_le_bytes());
+            self.has_source_digest = true;
+        }
+        let mut admitted = Vec::with_capacity(chunk.found.len());
+        for found in chunk.found.drain(..) {
+            let (Ok(Record { position, .. }) | Err(RecordError { position, .. })) = found;
+            let is_written = match &found {
+                // A TTL gives another expiry time in each run, so only its presence counts.
+                Ok(Record { key, value, expires_ms, .. }) if !self.has_source_digest => {
+                    self.proof.read(position, &[&key[..], &value[..], &[u8::from(expires_ms.is_some())][..]])?
+                }
+                Ok(_) => self.proof.read(position, &[])?,
+                Err(_) => self.proof.read(position, &[&b"invalid"[..]])?,
+            };
+            self.last_admitted = position;
+            admitted.extend(is_written.then_some(found));
+        }
+        chunk.found = admitted;
+        Ok(())
     }
 
     /// Queues an entry. Returns the reason if the keyspace refuses only this entry.
@@ -291,11 +343,12 @@ impl<'a> Loader<'a> {
 
     fn stopped(&self, failure: Failure, position: u64) -> Failure {
         let position = self.open_elsewhere.map_or(position, |open| open.min(position));
+        let keyspace = self.destination.identity();
         let resume = match &self.sorted {
             Some(SortedLoad { unfinished, latest, .. }) => {
-                unfinished.values().next().or(latest.as_ref()).map(|key| format!("--from-key {}", hex::encode(key)))
+                unfinished.values().next().or(latest.as_ref()).map(|key| self.proof.options_for_key(key, keyspace))
             }
-            None => self.can_resume.then(|| format!("--from-line {position}")),
+            None => self.can_resume.then(|| self.proof.options_for_line(position, keyspace)),
         };
         stopped(failure, self.done, self.skipped, resume.as_deref())
     }

@@ -82,6 +82,8 @@ pub(super) struct Chunk {
     pub(super) read: u64,
     /// Whether several entries may begin on one line.
     pub(super) shares_lines: bool,
+    /// A hash of the whole source, if its entries do not identify it.
+    pub(super) source_digest: Option<u64>,
 }
 
 /// The data of a source that a reader did not import.
@@ -91,11 +93,13 @@ pub(super) struct LeftOut {
     pub(super) descriptions: Vec<String>,
     /// Whether `--typed` would import some of it.
     pub(super) needs_typed_import: bool,
+    /// The entries that the reader has skipped as expired.
+    pub(super) expired: u64,
 }
 
 impl From<Vec<String>> for LeftOut {
     fn from(descriptions: Vec<String>) -> Self {
-        Self { descriptions, needs_typed_import: false }
+        Self { descriptions, ..Self::default() }
     }
 }
 
@@ -159,6 +163,11 @@ impl Sink {
     /// Records that several entries may begin on one line.
     pub(super) fn share_lines(&mut self) {
         self.chunk.shares_lines = true;
+    }
+
+    /// Records a hash of the whole source. Call it before the first record.
+    pub(super) fn identify_by(&mut self, digest: u64) {
+        self.chunk.source_digest = Some(digest);
     }
 
     /// Sends the current chunk, blocking while the channel is full.

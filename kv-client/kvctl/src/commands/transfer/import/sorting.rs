@@ -240,7 +240,7 @@ mod tests {
     #[test]
     fn short_entries_need_more_temporary_space_than_the_input() {
         let record = Record { position: 1, key: "k123456".into(), value: "1".into(), expires_ms: None };
-        let chunk = |read| Chunk { found: vec![Ok(record.clone())], warnings: Vec::new(), read, shares_lines: false };
+        let chunk = |read| Chunk { found: vec![Ok(record.clone())], read, ..Chunk::default() };
         assert_eq!([10, 100, 0].map(|read| temporary_bytes(1000, &chunk(read), 2)), [4000, 1000, 1000]);
     }
 
