@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import tempfile
 import unittest
@@ -182,6 +183,64 @@ class Recorded(Case):
             report = self.report(0, "import", dump.name, "--typed", "--overwrite")
         self.assertEqual((report["keys"], report["expired"]), (1, 1))
         self.assertEqual(state(self.ours), {"some": ["hash", ["b", "y"], "-1", []]})
+
+
+class Identities(Case):
+    """An import fails if its server or a target database is no longer the one with which it began."""
+
+    def start(self, *arguments: str) -> "subprocess.Popen[str]":
+        pipe = subprocess.PIPE
+        command = [*KVCTL, "import", *arguments, "--overwrite"]
+        process = self.enterContext(subprocess.Popen(command, env={}, stdin=pipe, stdout=pipe, stderr=pipe, text=True))
+        self.addCleanup(process.kill)
+        return process
+
+    def recreate(self, database: int) -> None:
+        self.kvctl(0, "keyspace", "delete", f"redis{database}", "--yes")
+        until(lambda: self.kvctl(0, "keyspace", "create", f"redis{database}", "--shards", "1"))
+
+    def await_key(self, database: int, key: str) -> None:
+        self.ours.call("SELECT", database)
+        until(lambda: self.assertEqual(self.ours.call("EXISTS", key).text, b"1"))
+
+    def test_a_server_that_restarts_before_or_during_the_cut_over_ends_the_import(self) -> None:
+        recording = session(b"REDIS0003\x00\x01k\x01v\xff", "")
+        recording.info += "db0:keys=1\r\n"
+        for command in (b"PSYNC", b"CLIENT"):
+            with self.subTest(command), replay(recording, restarts_at=command) as source:
+                printed = self.kvctl(1, "import", url(source), "--cut-over", "--overwrite")
+                self.assertRegex(printed, "(?s)replication ID has changed.*start again with --overwrite")
+
+    def test_a_database_that_is_recreated_while_it_follows_is_not_cut_over(self) -> None:
+        recording = session(b"REDIS0003\xfe\x08\x00\x01k\x01v\xff", "")
+        recording.info += "db8:keys=1\r\n"
+        with replay(recording) as source:
+            process = self.start(url(source), "--follow")
+            assert process.stderr
+            self.assertTrue(any("the snapshot is loaded" in line for line in process.stderr))
+            self.recreate(8)
+            # With this key, the counts of both sides agree.
+            until(lambda: self.kvctl(0, "redis", "-n", "8", "SET", "other", "v"))
+            _, printed = process.communicate("\n", timeout=600)
+        self.assertEqual(process.returncode, 1, printed)
+        self.assertRegex(printed, "(?s)created again.*start again with --overwrite")
+
+    def test_a_database_that_is_recreated_during_a_typed_import_fails_it(self) -> None:
+        keys = [f"{number:05}" for number in range(10_000)]
+        dump = self.enterContext(tempfile.NamedTemporaryFile())
+        dump.write(b"REDIS0003\xfe\x09" + b"".join(b"\x00\x05%b\x01v" % key.encode() for key in keys) + b"\xff")
+        dump.flush()
+        process = self.start(dump.name, "--typed")
+        # This key is not in the first batch, which may have created the database.
+        self.await_key(9, keys[1000])
+        process.send_signal(signal.SIGSTOP)
+        may_have_ended = self.ours.call("EXISTS", keys[-1]).text == b"1"
+        self.recreate(9)
+        process.send_signal(signal.SIGCONT)
+        _, printed = process.communicate(timeout=600)
+        if process.returncode != 0 or not may_have_ended:
+            self.assertNotEqual(process.returncode, 0, printed)
+            self.assertIn("start again with --overwrite", printed)
 
 
 @needs_redis

@@ -25,6 +25,9 @@ RECORDINGS = Path(__file__).parents[1] / "recordings"
 # Maps every byte to one character.
 ENCODING = "latin-1"
 END_MARK = b"0123456789" * 4
+# The first lines of INFO before and after a restart. They take precedence over those of a recording.
+REPLICATION_ID = f"master_replid:{END_MARK.decode()}\r\n"
+RESTARTED = f"master_replid:{'f' * 40}\r\nmaster_repl_offset:0\r\n"
 
 
 @dataclass
@@ -134,9 +137,10 @@ def load(name: str) -> Recording:
 
 
 @contextmanager
-def replay(recording: Recording) -> Iterator[Address]:
-    """A primary that sends the recording to its replica."""
+def replay(recording: Recording, restarts_at: bytes = b"") -> Iterator[Address]:
+    """A primary that sends the recording to its replica. From the command `restarts_at` on, INFO has a new history."""
     is_valkey = "valkey_version:" in recording.info
+    received = set[bytes]()
 
     class Handler(socketserver.StreamRequestHandler):
         def commands(self) -> Iterator[list[bytes]]:
@@ -147,9 +151,11 @@ def replay(recording: Recording) -> Iterator[Address]:
             stream, may_send = recording.stream.encode(ENCODING), not is_valkey
             with suppress(ConnectionError):
                 for command in self.commands():
+                    received.add(command[0])
                     match command:
                         case [b"INFO", *_]:
-                            self.wfile.write(f"${len(recording.info)}\r\n{recording.info}\r\n".encode())
+                            text = (RESTARTED if restarts_at in received else REPLICATION_ID) + recording.info
+                            self.wfile.write(f"${len(text)}\r\n{text}\r\n".encode())
                         case [b"REPLCONF", b"version", version]:
                             may_send |= version.startswith(b"9.")
                             self.wfile.write(b"+OK\r\n" if is_valkey else b"-ERR Unrecognized REPLCONF option\r\n")

@@ -13,6 +13,7 @@
 // The modules follow the path of a key; the report comes last.
 mod cut_over;
 mod follow;
+mod primary;
 mod cross_database;
 mod read_back;
 mod replica;
@@ -38,6 +39,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use self::cut_over::CutOverOptions;
 use self::deferred_expiry::DeferredExpiries;
 use self::follow::Follower;
+use self::primary::Primary;
 use self::replica::{Replica, Spool};
 use self::report::Report;
 use self::writer::{ExistingKeys, Writer};
@@ -118,7 +120,7 @@ impl Context {
         self.check_keyspace_option(args)?;
         let name = file.display().to_string();
         let open = || std::fs::File::open(file).map_err(|error| Failure::local("read", file, &error));
-        let mut writer = Writer::new(self, only, args.existing());
+        let mut writer = Writer::new(self, only, args.existing(), args.restart_hint());
         let databases = snapshot::databases(open()?, &name).await?;
         writer.warn_of_hidden_keys(&databases).await;
         writer.claim_all(databases).await?;
@@ -127,6 +129,7 @@ impl Context {
         let loaded = snapshot::load(open()?, &name, &mut writer, None, &progress).await;
         loaded.map_err(|failure| failure.or_advise(args.restart_hint()))?;
         drop(progress);
+        writer.confirm_destinations().await?;
         writer.report.show(&self.output)
     }
 
@@ -138,7 +141,7 @@ impl Context {
         let mut server = RedisConnection::connect(&address, self.global.timeout).await?;
         let info = server.info("default").await?;
         check_source(&address, &info, args)?;
-        let mut writer = Writer::new(self, address.database, args.existing());
+        let mut writer = Writer::new(self, address.database, args.existing(), args.restart_hint());
         let databases: BTreeSet<u64> = info.databases().into_keys().collect();
         // Check the targets before the server starts a snapshot, but empty them only after it has arrived.
         writer.check_all(&databases).await?;
@@ -153,7 +156,10 @@ impl Context {
             drop(replica);
             let loaded =
                 snapshot::load(dump, "the snapshot", &mut writer, None, &Progress::endless(&self.output)).await;
-            loaded.map(|()| writer.report)
+            match loaded {
+                Ok(()) => writer.confirm_destinations().await.map(|()| writer.report),
+                Err(failure) => Err(failure),
+            }
         };
         report.map_err(|failure| failure.or_advise(args.restart_hint()))?.show(&self.output)
     }
@@ -183,6 +189,7 @@ impl Context {
     ) -> Result<Report, Failure> {
         let spool = Spool::new()?;
         let applied = Cell::new(replica.offset);
+        let replication_id = replica.replication_id.clone();
         let mut signal = signal(SignalKind::user_defined1())
             .map_err(|error| Failure::local("await", Path::new("SIGUSR1"), &error))?;
         let work = async {
@@ -190,7 +197,7 @@ impl Context {
             snapshot::load(dump, "the snapshot", &mut writer, Some(&mut expiries), &Progress::endless(&self.output))
                 .await?;
             let mut follower = Follower::new(&spool, &applied, writer, expiries);
-            let mut server = RedisConnection::connect(address, self.global.timeout).await?;
+            let mut server = Primary::connect(address, &replication_id, self.global.timeout).await?;
             if args.follow {
                 let how =
                     if std::io::stdin().is_terminal() { "Enter" } else { "a line on standard input, or SIGUSR1," };
@@ -203,7 +210,7 @@ impl Context {
             }
             follower.catch_up(&mut server, &Progress::endless(&self.output)).await?;
             let options = CutOverOptions { pause: args.pause, may_be_incomplete: args.incomplete };
-            cut_over::run(self, address, server, follower, options).await
+            cut_over::run(self, server, follower, options).await
         };
         tokio::pin!(work);
         tokio::select! {

@@ -10,6 +10,7 @@ use kv_proto::timestamp;
 use kv_view::human;
 
 use super::follow::Follower;
+use super::primary::Primary;
 use super::report::{CutOverResult, Report};
 use super::writer::Writer;
 use crate::commands::data::redis::replies::{Scan, words};
@@ -33,12 +34,13 @@ pub(super) struct CutOverOptions {
 /// Performs the cut-over, unless data is missing and `--incomplete` is not set.
 pub(super) async fn run(
     context: &Context,
-    address: &Address,
-    mut server: RedisConnection,
+    mut server: Primary<'_>,
     mut follower: Follower<'_>,
     options: CutOverOptions,
 ) -> Result<Report, Failure> {
+    let address = server.address;
     let progress = Progress::endless(&context.output);
+    follower.writer.confirm_destinations().await?;
     follower.writer.report.end = Some(CutOverResult { source: address.to_string(), ..CutOverResult::default() });
     if !(follower.writer.report.is_complete() || options.may_be_incomplete) {
         follower.expiries.release(&mut follower.writer, &progress).await?;
@@ -49,16 +51,17 @@ pub(super) async fn run(
             .advise("send it CLIENT UNPAUSE, and start again with --overwrite"),
     );
     let length = options.pause.unwrap_or(DEFAULT_PAUSE_DURATION);
-    pause(&mut server, length).await?;
+    pause(&mut server.connection, length).await?;
     let until = async {
         follower.reach(&mut server, "writes are paused, applying the last changes", &progress).await?;
-        compare(address, &mut server, &mut follower.writer, &progress).await?;
+        compare(address, &mut server.connection, &mut follower.writer, &progress).await?;
         follower.expiries.release(&mut follower.writer, &progress).await?;
+        follower.writer.confirm_destinations().await?;
         if !(follower.writer.report.is_complete() || options.may_be_incomplete) {
             return Ok(None);
         }
         // The other connection may have been idle for longer than the server allows.
-        let mut server = RedisConnection::connect(address, context.global.timeout).await?;
+        let mut server = server.reconnect(context.global.timeout).await?;
         prolong(&mut server, &mut follower, length, &progress).await.map(Some)
     };
     let until = until.await;
@@ -117,14 +120,14 @@ async fn compare(
 
 /// Restarts the pause at its full length and verifies that no write got through. Returns its end in Unix milliseconds.
 async fn prolong(
-    server: &mut RedisConnection,
+    server: &mut Primary<'_>,
     follower: &mut Follower<'_>,
     length: Duration,
     progress: &Progress,
 ) -> Result<u64, Failure> {
     let until_ms = timestamp::now_ms().saturating_add(millis(length));
     let writes = follower.writes;
-    pause(server, length).await?;
+    pause(&mut server.connection, length).await?;
     follower.reach(server, "writes are paused", progress).await?;
     if follower.writes != writes {
         return Err(Failure::no(

@@ -18,16 +18,19 @@ use super::changes::{CrossDatabaseWrite, ReplicatedCommand, classify, cross_data
 use super::cross_database::{Transfers, swap};
 use super::deferred_expiry::DeferredExpiries;
 use super::equivalents::Translation;
+use super::primary::Primary;
 use super::replica::Spool;
 use super::report::reason;
 use super::writer::Writer;
 use crate::commands::data::redis::replies::{Words, bytes, items};
-use crate::commands::transfer::redis::server::RedisConnection;
 use crate::io::exit::Failure;
 use crate::io::progress::Progress;
 
 /// Interval between polls of the source's replication offset.
 const OFFSET_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Interval between the checks of the target databases while the import waits for the cut-over.
+const DESTINATION_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The import has caught up once it reaches the source's current offset within this time.
 const CAUGHT_UP_LAG_MAX: Duration = Duration::from_secs(2);
@@ -75,16 +78,21 @@ impl<'a> Follower<'a> {
     /// Replicates until the user requests the cut-over.
     pub(super) async fn until_cut_over(
         &mut self,
-        server: &mut RedisConnection,
+        server: &mut Primary<'_>,
         cut_over_requested: impl Future<Output = ()>,
         progress: &Progress,
     ) -> Result<(), Failure> {
         tokio::pin!(cut_over_requested);
+        let mut last_probe = Instant::now();
         loop {
             if (&mut cut_over_requested).now_or_never().is_some() {
                 return Ok(());
             }
-            self.show(offset_of(server).await?, "replicating (Enter cuts over)", progress);
+            if last_probe.elapsed() >= DESTINATION_POLL_INTERVAL {
+                self.writer.probe_destinations().await?;
+                last_probe = Instant::now();
+            }
+            self.show(server.offset().await?, "replicating (Enter cuts over)", progress);
             let next_poll = Instant::now() + OFFSET_POLL_INTERVAL;
             while Instant::now() < next_poll {
                 self.step(next_poll).await?;
@@ -93,7 +101,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Replicates until the lag is small enough for a short pause.
-    pub(super) async fn catch_up(&mut self, server: &mut RedisConnection, progress: &Progress) -> Result<(), Failure> {
+    pub(super) async fn catch_up(&mut self, server: &mut Primary<'_>, progress: &Progress) -> Result<(), Failure> {
         loop {
             let began = Instant::now();
             self.reach(server, "catching up", progress).await?;
@@ -106,14 +114,14 @@ impl<'a> Follower<'a> {
     /// Applies the stream up to the source's current offset.
     pub(super) async fn reach(
         &mut self,
-        server: &mut RedisConnection,
+        server: &mut Primary<'_>,
         doing: &str,
         progress: &Progress,
     ) -> Result<(), Failure> {
-        let goal = offset_of(server).await?;
+        let goal = server.offset().await?;
         while self.applied.get() < goal {
             self.step(Instant::now() + OFFSET_POLL_INTERVAL).await?;
-            self.show(offset_of(server).await?, doing, progress);
+            self.show(server.offset().await?, doing, progress);
         }
         Ok(())
     }
@@ -231,13 +239,4 @@ impl<'a> Follower<'a> {
             None => Ok(()),
         }
     }
-}
-
-/// Returns the source's replication offset in bytes.
-async fn offset_of(server: &mut RedisConnection) -> Result<u64, Failure> {
-    let info = server.info("replication").await?;
-    if info.get("role") != "master" {
-        return Err(server.failed("it has become a replica, so writes go elsewhere"));
-    }
-    info.get("master_repl_offset").parse().map_err(|_| server.failed("INFO reports no replication offset"))
 }

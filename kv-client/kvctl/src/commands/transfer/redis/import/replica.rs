@@ -40,6 +40,8 @@ pub(super) struct Replica {
     server: RedisConnection,
     /// The replication offset of the snapshot.
     pub(super) offset: u64,
+    /// Names the history to which the offsets belong.
+    pub(super) replication_id: String,
 }
 
 impl Replica {
@@ -51,8 +53,11 @@ impl Replica {
         server.try_call(words!["REPLCONF", "version", VALKEY_VERSION]).await?;
         server.send(&[words!["PSYNC", "?", "-1"]]).await?;
         let reply = line(&mut server, progress).await?;
-        let offset = reply.strip_prefix("+FULLRESYNC ").and_then(|rest| rest.split(' ').nth(1)?.parse().ok());
-        let offset = offset.ok_or_else(|| {
+        let start = reply.strip_prefix("+FULLRESYNC ").and_then(|rest| {
+            let mut words = rest.split(' ');
+            Some((words.next()?.to_owned(), words.next()?.parse::<u64>().ok()?))
+        });
+        let (replication_id, offset) = start.ok_or_else(|| {
             refused(reply.trim_start_matches('-')).doing("attaching as a replica").advise(
                 "the user needs PSYNC and REPLCONF; if the provider allows no replicas, import a dump with \
                  `kvctl import FILE --typed`",
@@ -62,7 +67,7 @@ impl Replica {
         download(&mut server, &mut dump, progress)
             .await
             .map_err(|failure| failure.or_advise("the server's log says why it did not send the whole snapshot"))?;
-        Ok((Self { server, offset }, dump))
+        Ok((Self { server, offset, replication_id }, dump))
     }
 
     /// Fills the spool until the connection fails, then stores the error for the spool's reader.

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use kv_client::latest::access::GetCallerRequest;
 use kv_client::latest::as_maintenance;
 use kv_client::latest::bulk::{ENTRY_COST_BYTES, Limiter};
@@ -17,8 +18,9 @@ use super::parts::{BYTES_MAX, WORDS_MAX, bytes_of, split_command};
 use super::report::Report;
 use crate::commands::data::redis::kind::STRING_BYTES_MAX;
 use crate::commands::data::redis::replies::{DATABASES, Scan, Words, failure, words};
+use crate::commands::resume::Destination;
 use crate::context::Context;
-use crate::io::exit::Failure;
+use crate::io::exit::{Explain as _, Failure};
 use crate::io::values;
 
 /// Maximum number of commands per request.
@@ -59,19 +61,29 @@ pub(super) struct Writer<'a> {
     pub(super) existing: ExistingKeys,
     /// The pending batch of each claimed database.
     batches: BTreeMap<u64, Batch>,
+    /// The keyspace of each database that was written. A write to a deleted database creates another keyspace.
+    destinations: BTreeMap<u64, Destination<'a>>,
+    restart_hint: &'static str,
     /// The FUNCTION commands so far, to be repeated in databases that are claimed later.
     function_changes: Vec<Words>,
     pub(super) report: Report,
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(context: &'a Context, only: Option<u64>, existing: ExistingKeys) -> Self {
+    pub(super) fn new(
+        context: &'a Context,
+        only: Option<u64>,
+        existing: ExistingKeys,
+        restart_hint: &'static str,
+    ) -> Self {
         Self {
             context,
             limiter: Limiter::new(WRITE_TIMEOUT),
             only,
             existing,
             batches: BTreeMap::new(),
+            destinations: BTreeMap::new(),
+            restart_hint,
             function_changes: Vec::new(),
             report: Report::default(),
         }
@@ -168,6 +180,28 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Binds a database to its keyspace, unless it is bound or has no keyspace yet.
+    async fn bind(&mut self, database: u64) -> Result<(), Failure> {
+        let destination = || Destination::new(self.context, &format!("redis{database}"), self.restart_hint);
+        match self.destinations.entry(database).or_insert_with(destination).bind().await {
+            Err(error) if !matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. })) => {
+                let failure = error.read(&format!("writing to database {database}"));
+                Err(if failure.is_access_denied() { failure } else { failure.advise(self.restart_hint) })
+            }
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Fails unless each database still is the keyspace that received its first write.
+    pub(super) async fn confirm_destinations(&self) -> Result<(), Failure> {
+        try_join_all(self.destinations.values().map(Destination::confirm)).await.map(drop)
+    }
+
+    /// Like [`Self::confirm_destinations`], but succeeds if the cluster does not answer soon.
+    pub(super) async fn probe_destinations(&self) -> Result<(), Failure> {
+        try_join_all(self.destinations.values().map(Destination::probe)).await.map(drop)
+    }
+
     /// Applies a FUNCTION command to every target database, since each has its own libraries. If the source has no
     /// keys, the target is the default database.
     pub(super) async fn change_functions(&mut self, command: Words) -> Result<(), Failure> {
@@ -253,8 +287,11 @@ impl<'a> Writer<'a> {
     async fn send(&mut self, database: u64, commands: Vec<Words>) -> Result<(), Failure> {
         let mut rest = Vec::from_iter((!commands.is_empty()).then_some(commands.as_slice()));
         while let Some(commands) = rest.pop() {
+            self.bind(database).await?;
             match (self.transaction(database, commands).await, commands) {
                 (Ok(replies), _) => {
+                    // This write may have created the keyspace.
+                    self.bind(database).await?;
                     for (command, reply) in commands.iter().zip(replies) {
                         if let Reply::Error(text) = reply {
                             self.miss(database, command, &text);
