@@ -59,6 +59,10 @@ stage_web() {
     python_suite tests/web
 }
 
+stage_transfers() {
+    python_suite tests/transfers
+}
+
 # stage_redis [NAME]: all of tests/redis, or only test_NAME.py.
 stage_redis() {
     if is_installed "$NPM_PACKAGES"; then export NODE_PATH="$NPM_PACKAGES/node_modules"; fi

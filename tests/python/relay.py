@@ -1,19 +1,51 @@
-"""A TCP relay in front of a node, which can lose the node's replies or act as a slow link."""
+"""A TCP relay in front of a server, which can lose its replies, act as a slow link, or hold a transfer at a byte."""
 
+import math
 import socket
 import threading
 import time
+from collections import Counter
 from contextlib import suppress
+from dataclasses import dataclass, field
 
 # Small, so that a limited rate is even.
 PIECE_BYTES = 16 << 10
+
+
+@dataclass
+class Hold:
+    """A point in a transfer at which a relay stops its open connections until `release`. New connections work."""
+
+    byte: float
+    in_replies: bool = False
+    # By whether they were replies.
+    counted_bytes: Counter[bool] = field(default_factory=Counter)
+    is_reached: bool = False
+    _held: frozenset[socket.socket] = frozenset()
+    _released: threading.Event = field(default_factory=threading.Event)
+
+    def passed_bytes(self) -> int:
+        return self.counted_bytes[self.in_replies]
+
+    def admit(self, source: socket.socket, size: int, is_reply: bool, sockets: list[socket.socket]) -> None:
+        """Counts a piece, and waits if its connection is held."""
+        self.counted_bytes[is_reply] += size
+        if self.passed_bytes() > self.byte and not self.is_reached:
+            self._held = frozenset(sockets)
+            self.is_reached = True
+        if source in self._held:
+            self._released.wait()
+
+    def release(self) -> None:
+        """Also cancels a hold that has not been reached."""
+        self._released.set()
 
 
 class Relay:
     """Forwards connections until it is closed."""
 
     def __init__(self, host: str, target_port: int, bytes_per_second: int = 0, setup_seconds: float = 0) -> None:
-        """Listens on a free port of the node's host.
+        """Listens on a free port of the server's host.
 
         Each connection gets the rate in each direction, and is silent for the setup time at first.
         """
@@ -26,6 +58,7 @@ class Relay:
         self._sockets: list[socket.socket] = []
         self._is_dropping = False
         self._trigger: bytes | None = None
+        self._hold = Hold(math.inf)
         self.address = f"{host}:{self._listener.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -40,6 +73,11 @@ class Relay:
     def freeze(self) -> None:
         """The open connections stop forwarding, but stay open. New connections work."""
         self._frozen = set(self._sockets)
+
+    def hold_at(self, byte: float, in_replies: bool = False) -> Hold:
+        """Counts requests or replies from now on. The open connections stop before the piece that has this byte."""
+        self._hold = Hold(byte, in_replies)
+        return self._hold
 
     def connections(self) -> int:
         """The number of connections that were accepted since the last `reset`."""
@@ -80,6 +118,7 @@ class Relay:
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             time.sleep(self._setup_seconds)
             while data := source.recv(PIECE_BYTES):
+                self._hold.admit(source, len(data), is_reply, self._sockets)
                 if source in self._frozen:
                     return
                 self._forwarded[source] = self._forwarded.get(source, 0) + len(data)
@@ -90,4 +129,6 @@ class Relay:
                     self.drop_replies()
                 if not (is_reply and self._is_dropping):
                     sink.sendall(data)
+        # Also after a reset, so that the other side learns that its peer has died.
+        with suppress(OSError):
             sink.shutdown(socket.SHUT_WR)
