@@ -108,7 +108,8 @@ impl Error {
         }
     }
 
-    /// Returns whether the error is transient, so that a background task retries without reporting it.
+    /// Returns whether the error is transient, so that a background task retries without reporting it. That excludes an
+    /// untrusted certificate, which kvctl's long-running commands report and retry.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
             Self::Connection { error, .. } => !error.is_untrusted(),

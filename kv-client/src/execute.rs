@@ -326,6 +326,7 @@ impl Scope {
                 began,
                 seen_timestamp,
                 link: self.link,
+                keyspace_identity: self.identity,
                 trace: crate::trace::current(),
                 ..header(cluster, deadline)
             };
@@ -401,6 +402,9 @@ impl Scope {
     /// Returns the route to the target, and fetches routes if none covers it.
     async fn find(&self, target: Target<'_>, deadline: Instant) -> Result<Arc<ShardRoute>, AttemptError> {
         let routes = self.routes.get(deadline).await.map_err(AttemptError::from)?;
+        if let Some(bound) = self.identity {
+            self.check_not_replaced(bound, &routes).map_err(CallFailure::from)?;
+        }
         if let Some(route) = locate(&routes, target)? {
             return Ok(route);
         }

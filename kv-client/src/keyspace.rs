@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use kv_proto::ids::LeaseId;
+use kv_proto::pb::v1::KeyspaceIdentity;
 use kv_proto::timestamp::Timestamp;
 
 use crate::cached::CacheRequest;
@@ -38,13 +39,22 @@ pub struct Keyspace(pub(crate) Arc<Scope>);
 
 impl Keyspace {
     pub(crate) fn new(core: Arc<Core>, name: Arc<str>) -> Self {
-        Self(Scope::new(core, name, 0))
+        Self(Scope::new(core, name, 0, None))
     }
 
     /// Returns a handle whose writes carry the id of a replication link. A standby keyspace accepts only such writes.
     #[must_use]
     pub fn following(&self, link: u64) -> Self {
-        Self(Scope::new(Arc::clone(&self.0.core), Arc::clone(&self.0.name), link))
+        Self(Scope::new(Arc::clone(&self.0.core), Arc::clone(&self.0.name), link, self.0.identity))
+    }
+
+    /// Returns a handle whose reads and writes fail once a later keyspace has this name. Watches, and
+    /// nodes up to release 0.1.1, still follow the name.
+    #[doc(hidden)] // Public for kvctl and its libraries.
+    #[must_use]
+    pub fn bound_to(&self, routes: &Routes) -> Self {
+        let identity = routes.generation().map(|generation| KeyspaceIdentity { id: routes.keyspace().0, generation });
+        Self(Scope::new(Arc::clone(&self.0.core), Arc::clone(&self.0.name), self.0.link, identity))
     }
 
     /// Returns the keyspace's name.

@@ -5,9 +5,13 @@
 use std::fmt;
 use std::sync::Arc;
 
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::v1::KeyspaceIdentity;
+
 use crate::core::Core;
 use crate::hot_keys::HotKeys;
 use crate::route_cache::RouteCache;
+use crate::routes::Routes;
 
 /// The keyspace every cluster has.
 pub(crate) const DEFAULT: &str = "default";
@@ -20,12 +24,24 @@ pub(crate) struct Scope {
     pub(crate) hot_keys: HotKeys,
     /// The id of the cross-cluster replication link that writes belong to, or 0 for ordinary writes.
     pub(crate) link: u64,
+    /// The only keyspace that may serve requests. Without one, they follow the name.
+    pub(crate) identity: Option<KeyspaceIdentity>,
 }
 
 impl Scope {
-    pub(crate) fn new(core: Arc<Core>, name: Arc<str>, link: u64) -> Arc<Self> {
+    pub(crate) fn new(core: Arc<Core>, name: Arc<str>, link: u64, identity: Option<KeyspaceIdentity>) -> Arc<Self> {
         let routes = Arc::new(RouteCache::new(core.clone(), name.clone()));
-        Arc::new(Self { core, name, routes, hot_keys: HotKeys::default(), link })
+        Arc::new(Self { core, name, routes, hot_keys: HotKeys::default(), link, identity })
+    }
+
+    /// Fails if the routes are of a later keyspace than `bound`. Nodes would refuse the request until its deadline.
+    #[cold]
+    pub(crate) fn check_not_replaced(&self, bound: KeyspaceIdentity, routes: &Routes) -> Result<(), ServiceError> {
+        if routes.keyspace().0 > bound.id || routes.generation() > Some(bound.generation) {
+            let why = format!("keyspace {:?} was deleted and created again, or recovered", self.name);
+            return Err(ServiceError::Refused { why, force: String::new() });
+        }
+        Ok(())
     }
 
     /// Returns the name for a request header: empty for the default keyspace, which keeps common requests short.

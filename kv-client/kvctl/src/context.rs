@@ -58,6 +58,18 @@ pub(crate) struct Context {
     if_stopped: RefCell<Option<Failure>>,
     /// The snapshot that the running command took for `snapshot:now`.
     snapshot: RefCell<Option<SnapshotGuard>>,
+    /// Replaces the selected keyspace while a [`KeyspaceBinding`] exists.
+    bound: RefCell<Option<Keyspace>>,
+}
+
+/// Keeps the requests of [`Context::here`] from reaching a later keyspace of the same name, until it is dropped.
+#[must_use]
+pub(crate) struct KeyspaceBinding<'a>(&'a Context);
+
+impl Drop for KeyspaceBinding<'_> {
+    fn drop(&mut self) {
+        self.0.bound.take();
+    }
 }
 
 /// Nodes at their connection limit keep a reserve for this program.
@@ -96,6 +108,7 @@ impl Context {
             session,
             if_stopped: RefCell::default(),
             snapshot: RefCell::default(),
+            bound: RefCell::default(),
         })
     }
 
@@ -115,6 +128,7 @@ impl Context {
             session,
             if_stopped: RefCell::default(),
             snapshot: RefCell::default(),
+            bound: RefCell::default(),
         })
     }
 
@@ -143,6 +157,7 @@ impl Context {
             session: self.session,
             if_stopped: RefCell::default(),
             snapshot: RefCell::default(),
+            bound: RefCell::default(),
         })
     }
 
@@ -224,7 +239,15 @@ impl Context {
 
     /// Returns the selected keyspace.
     pub(crate) fn here(&self) -> Keyspace {
-        self.client.keyspace(&self.global.keyspace)
+        self.bound.borrow().clone().unwrap_or_else(|| self.client.keyspace(&self.global.keyspace))
+    }
+
+    /// Binds [`Self::here`] to the keyspace that has the name now. If no node says which that is, it follows the name.
+    pub(crate) async fn bind_keyspace(&self) -> KeyspaceBinding<'_> {
+        let keyspace = self.here();
+        let bound = keyspace.routes().await.ok().map(|routes| keyspace.bound_to(&routes));
+        self.bound.replace(bound);
+        KeyspaceBinding(self)
     }
 
     /// Returns the keyspaces selected by `--only` or by the global keyspace option. An empty list means all.

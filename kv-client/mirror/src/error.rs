@@ -46,7 +46,8 @@ fn is_permanent(error: &ServiceError) -> bool {
 }
 
 impl MirrorError {
-    /// Returns whether the error is transient, as when a cluster is unreachable or a node restarts.
+    /// Returns whether the error is transient, as when a cluster is unreachable or a node restarts. Unlike the client,
+    /// replication also waits for a keyspace that is missing or closed.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {

@@ -1,8 +1,8 @@
 //! Mirrors a keyspace into a PostgreSQL table (change data capture).
 //!
 //! Invariants:
-//! - a reader of the table sees the keyspace as of one timestamp, which only advances. The only exceptions are keys that
-//!   PostgreSQL cannot store, which are reported;
+//! - a reader of the table sees the keyspace as of one timestamp, which only advances. The only exceptions are keys
+//!   that PostgreSQL cannot store, which are reported;
 //! - the table may be the last copy of a keyspace. No row changes while a recovery from the table is unfinished, and an
 //!   empty successor of the keyspace does not empty the table.
 //!

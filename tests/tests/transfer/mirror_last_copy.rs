@@ -185,6 +185,32 @@ async fn a_recovery_fails_if_an_older_mirror_has_replaced_the_table_and_truncate
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_writes_no_key_to_a_keyspace_that_is_recreated_meanwhile() -> Result<()> {
+    let Some(site) = Site::start().await? else { return Ok(()) };
+    site.fill_table().await?;
+    site.recreate("users").await?;
+    let pausing = "CREATE OR REPLACE VIEW stalling AS SELECT * FROM users WHERE key <> '0'
+        UNION ALL SELECT * FROM users WHERE (SELECT pg_advisory_xact_lock(1)::text) = ''";
+    site.postgres.rows(pausing).await?;
+    let hold_lock = async {
+        ensure!(site.postgres.rows("SELECT pg_advisory_lock(1), pg_sleep(600)").await.is_err());
+        Ok(())
+    };
+    let recreate = async {
+        site.await_value("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'", 1).await?;
+        let mut import = site.start_recovery(&site.postgres.url()).await?;
+        site.recreate("users").await?;
+        site.wake_sleepers().await?;
+        ensure!(!timeout(HANG_TIMEOUT, import.wait()).await??.success());
+        anyhow::Ok(())
+    };
+    tokio::try_join!(hold_lock, recreate)?;
+    site.await_exit(site.mirror("users", "users")?, "was created again and is empty").await?;
+    site.check(ROWS, KEYS).await?;
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_mirror_stops_when_its_table_is_renamed_and_never_writes_the_next_table_of_that_name() -> Result<()> {
     let Some(site) = Site::start().await? else { return Ok(()) };
     site.users.put("a", "1").await?;

@@ -108,7 +108,7 @@ impl<'a, R: Fn(Rejection), P: Fn(Counts)> FullCopy<'a, R, P> {
         Ok(())
     }
 
-    /// Looks up the key of each row. A merge with the scan is not possible, because a scan may be in the order of slots.
+    /// Looks up the key of each row. A merge with the scan would fail where scans are in the order of slots.
     async fn delete_stale_rows(&mut self, keyspace: &Keyspace) -> Result<()> {
         let mut reader = KeyReader::new(Limiter::for_keyspace(keyspace), COMPARED_ROWS);
         let mut after = None;

@@ -127,9 +127,7 @@ impl Recovery {
         };
         if decode(&earlier.value).zip(self.rows_keyspace_id).is_some_and(|(then, now)| then != now) {
             return Err(TableError::refused(
-                format!(
-                    "a mirror of release 0.1.1 or earlier has replaced the rows of table {table} since this import began"
-                ),
+                format!("a mirror has replaced the rows of table {table} since an unfinished import of it began"),
                 format!(
                     "the table no longer has the missing keys: restore them from a backup, then run {}",
                     self.abandon_command()

@@ -161,6 +161,8 @@ impl Context {
             let origin =
                 SourceInfo { locator, text_bytes: None, file_bytes: None, skips_invalid: true, can_resume: false };
             let chosen = args.chosen.clone();
+            // A later keyspace would get keys but no recovery marker, so its mirror would replace the table.
+            let _binding = self.bind_keyspace().await;
             let table = table.with_destination((!args.dry_run).then(|| self.here()));
             let source = table.clone();
             let read = move |sink: &mut Sink| source.read(&chosen, encodings, sink).map(LeftOut::from);
