@@ -278,6 +278,7 @@ impl Connection {
     }
 
     /// A connection that must end does not wait for a peer that has stopped reading.
+    #[inline]
     fn abort_if_over<T>(&mut self, poll: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         if poll.is_pending() && (self.is_over(cx) || self.poll_certificate_ended(cx)) {
             Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()))
@@ -293,6 +294,7 @@ impl Connection {
             || self.opened.evicted.as_mut().is_some_and(|evicted| evicted.as_mut().poll(cx).is_ready())
     }
 
+    #[inline]
     fn has_certificate_ended(&mut self) -> bool {
         self.certificate.as_mut().is_some_and(|certificate| certificate.has_ended())
     }

@@ -22,12 +22,24 @@ use crate::data_engine::Access;
 
 /// Returns the decision on a command that may not attach its keys. Both branches count, because a participant does not know
 /// which of them will apply.
+#[inline]
 pub(super) fn check_attachments<'a, V: View>(
     view: &V,
     at: Timestamp,
     command: &Command<'_>,
 ) -> Result<Option<Decision<'a>>, V::Error> {
     let Some(&Operation::CheckLeases(status)) = command.operations.last() else { return Ok(None) };
+    refuse_attachments(view, at, command, status)
+}
+
+/// Kept out of line, so that other commands pay only for the test in [`check_attachments`].
+#[inline(never)]
+fn refuse_attachments<'a, V: View>(
+    view: &V,
+    at: Timestamp,
+    command: &Command<'_>,
+    status: LeaseStatus,
+) -> Result<Option<Decision<'a>>, V::Error> {
     for (key, lease) in command.operations.iter().filter_map(Operation::attachment) {
         let other = view.stamp(key)?.filter(|stamp| stamp.is_alive(at) && stamp.ends != Lifetime::With(lease));
         let Some(other) = other else { continue };

@@ -28,7 +28,8 @@ use crate::requests::lease_use::LeaseUse;
 
 impl Server {
     /// Validates and authorizes a request, and charges it to the admission budget.
-    #[inline]
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "a call copies the large result, which adds 1 % to a get")]
     pub(super) fn admit(
         &self,
         caller: &Caller,

@@ -48,6 +48,9 @@ pub const MESSAGES_UNSENT: usize = 2;
 /// Maximum size of a batch of replies. A larger reply is sent alone.
 const GATHERED_BYTES: usize = 1 << 20;
 
+/// More than the encoded size of the reply to a get or put, without its key and value.
+const REPLY_OVERHEAD_BYTES: usize = 256;
+
 /// The number of a call is its slot plus a multiple of this. The multiple changes when beginning a call panics: that
 /// call may have been proposed, and its answer must not reach the next call in the same slot.
 const SLOTS: usize = 1 << (usize::BITS / 2);
@@ -75,7 +78,7 @@ struct ReplyQueue<H> {
 
 impl<H> ReplyQueue<H> {
     fn push(&mut self, (reply, held): (PipelineReply, Option<H>)) {
-        let bytes = reply.encoded_len();
+        let bytes = encoded_bytes_max(&reply);
         if held.is_some() {
             self.window.succeeded();
         }
@@ -98,6 +101,16 @@ impl<H> ReplyQueue<H> {
         metrics.stream_messages.inc();
         metrics.stream_replies.inc_by(u64::try_from(replies.len()).unwrap_or(0));
         (Ok(PipelineResponse { replies, calls_max: self.window.calls_max(Instant::now) }), holds)
+    }
+}
+
+/// Returns an upper bound on the encoded size of a reply. The exact size would add 2 % to a get.
+fn encoded_bytes_max(reply: &PipelineReply) -> usize {
+    match &reply.response {
+        Some(response @ (Response::Get(_) | Response::Put(_))) => {
+            requests::response_bytes(response) + REPLY_OVERHEAD_BYTES
+        }
+        _ => reply.encoded_len(),
     }
 }
 

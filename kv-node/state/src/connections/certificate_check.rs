@@ -21,6 +21,7 @@ impl CertificateCheck {
         Self { ended: Some(Box::pin(validity.clone().ended(now_ms))), validity }
     }
 
+    #[inline(never)]
     pub(super) fn has_ended(&mut self) -> bool {
         if self.validity.lapse(now_ms).is_some() {
             self.ended = None;

@@ -424,3 +424,26 @@ async fn a_write_that_flow_control_refuses_does_not_limit_the_other_writes_of_it
     assert!(matches!(response.replies[..], [PipelineReply { response: Some(Response::Failure(_)), .. }]));
     assert_eq!(response.calls_max, 0);
 }
+
+#[test]
+fn the_size_estimate_covers_the_largest_fields_of_a_get_and_a_put() {
+    use kv_proto::pb::v1::{EtcdVersion, KeyValue, PutResponse, ResponseHeader};
+
+    let max = u64::MAX;
+    let header = Some(ResponseHeader { shard_id: max, epoch: max, node_id: max, timestamp: max });
+    let entry = KeyValue {
+        key: vec![0; 4096].into(),
+        value: vec![0; ANSWER_BYTES_MAX].into(),
+        commit_timestamp: max,
+        ttl_ms: Some(max),
+        lease_id: max,
+        expires_ms: max,
+        lease_owner: Some(max),
+        etcd: Some(EtcdVersion { create_revision: -1, version: -1 }),
+    };
+    let get = Response::Get(GetResponse { header, entry: Some(entry), absence_version: max });
+    for response in [get, Response::Put(PutResponse { header, commit_timestamp: max })] {
+        let reply = PipelineReply { id: max, response: Some(response) };
+        assert!(reply.encoded_len() <= encoded_bytes_max(&reply));
+    }
+}
