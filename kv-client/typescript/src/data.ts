@@ -94,10 +94,13 @@ export interface Add extends Lifetime {
     readonly max?: number | bigint | undefined;
 }
 
-/** Operations that are applied atomically if all conditions hold, and otherwise not at all. */
-export interface Batch {
+/**
+ * Operations that are applied atomically if all conditions hold, and otherwise not at all. A `Batch<Operation>` has only
+ * puts and deletes.
+ */
+export interface Batch<Write extends Operation | Add = Operation | Add> {
     readonly conditions?: readonly Condition[] | undefined;
-    readonly operations: readonly (Operation | Add)[];
+    readonly operations: readonly Write[];
 }
 
 export interface Deleted {

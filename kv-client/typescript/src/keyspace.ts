@@ -201,6 +201,10 @@ export class Keyspace {
     }
 
     /** Takes a snapshot, which blocks writes for about the duration of two commits. */
+    snapshot<Result extends PinnedSnapshot = PinnedSnapshot>(options?: SnapshotOptions): Promise<Result>;
+    // Test stubs from before 0.1.1 return a snapshot without `release`. The repeated signature keeps them compiling:
+    // TypeScript ignores type parameters when it compares a function with an overloaded method.
+    snapshot<Result extends PinnedSnapshot = PinnedSnapshot>(options?: SnapshotOptions): Promise<Result>;
     async snapshot(options?: SnapshotOptions): Promise<PinnedSnapshot> {
         checkOptions(options, FIELDS.snapshot);
         const keepMs = checkMs("keepMs", options?.keepMs ?? 60_000, 1, SNAPSHOT_MS_MAX);
