@@ -128,13 +128,15 @@ export_drivers() {
     export KV_CLIENTS
 }
 
-# Each client by itself, then all of them against real nodes.
+# Each client by itself and against the types of its releases, then all of them against real nodes.
 stage_clients() {
-    local language driver
+    local language driver types=(types-rust)
     for language in $(<"$LOGS/languages"); do
         note "-- $language: test"
         KV_SPEC="$BUILT/kv-spec" "scripts/clients/$language" test
+        types+=("types-$language")
     done
+    if have_python tests/compat; then tests/compat/check --binaries "$BUILT" "${types[@]}"; fi
     while read -r driver; do
         note "-- scenarios: $driver"
         "$BUILT/kv-spec" play -- "$driver" </dev/null

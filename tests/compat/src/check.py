@@ -14,6 +14,7 @@ import data
 import etcd_data
 import features
 import keys
+import public_types
 import rest
 import scenario
 import storage
@@ -37,6 +38,7 @@ PARTS: dict[str, Callable[[Version], Iterator[Finding]]] = {
     "chart": chart.check,
     "outage": partial(scenario.check, "outage"),
     "client": client.check,
+    **{f"types-{language}": partial(public_types.check, language) for language in cookbook.SOURCES},
     **{f"cookbook-{language}": partial(cookbook.check, language) for language in cookbook.SOURCES},
 }
 FAULTS_SHOWN = 20

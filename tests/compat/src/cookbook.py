@@ -67,12 +67,8 @@ class BuildError(Exception):
 
 
 def check(language: str, version: Version) -> Iterator[Finding]:
-    missing = [tool for tool in TOOLCHAINS.get(language, ()) if not shutil.which(tool)]
-    if missing:
-        skip(f"cookbook-{language}", f"{missing[0]} is not installed")
+    if not build_client(language, version, f"cookbook-{language}"):
         return
-    if language in TOOLCHAINS:
-        build(version, [ROOT / "scripts/clients" / language, "build"])
     for release, sources in (*records(f"{COOKBOOK}/{language}"), *records(f"{CALLS}/{language}")):
         programs = sources.parent.name
         with tempfile.TemporaryDirectory(prefix="kv-compat-") as scratch:
@@ -91,6 +87,16 @@ def check(language: str, version: Version) -> Iterator[Finding]:
                     if done.returncode != 0:
                         faults += [f"it ends with {done.returncode}", *done.stderr.splitlines()]
                     yield f"{release} {programs}: {recipe}", faults
+
+
+def build_client(language: str, version: Version, part: str) -> bool:
+    """Builds today's client. If its toolchain is missing, reports that the part is skipped, and returns False."""
+    missing = [tool for tool in TOOLCHAINS.get(language, ()) if not shutil.which(tool)]
+    if missing:
+        skip(part, f"{missing[0]} is not installed")
+    elif language in TOOLCHAINS:
+        build(version, [ROOT / "scripts/clients" / language, "build"])
+    return not missing
 
 
 def prepare_calls(cluster: Cluster) -> str:
@@ -121,11 +127,16 @@ def record(version: Version, release: Path) -> None:
     if not output:
         raise RuntimeError(f"{path} shows the output of no recipe")
     (release / COOKBOOK / OUTPUT).write_text(json.dumps(output, indent=1) + "\n")
-    manifest = KIT / "Cargo.toml"
     for programs in (COOKBOOK, CALLS):
-        target = RUST_TARGET.format(programs=programs, release=release.name)
-        if (release / programs / "rust").exists() and target not in manifest.read_text():
-            manifest.write_text(manifest.read_text() + target)
+        add_rust_target(release, programs)
+
+
+def add_rust_target(release: Path, programs: str) -> None:
+    """Adds the Rust program of this directory of a release, if it has one, to the package kv-compat."""
+    manifest = KIT / "Cargo.toml"
+    target = RUST_TARGET.format(programs=programs, release=release.name)
+    if (release / programs / "rust").exists() and target not in manifest.read_text():
+        manifest.write_text(manifest.read_text() + target)
 
 
 def build(

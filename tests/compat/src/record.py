@@ -11,6 +11,7 @@ import cookbook
 import data
 import etcd_data
 import features
+import public_types
 import rest
 import scenario
 import storage
@@ -20,6 +21,7 @@ from version import RELEASES, Version, parser
 
 # In this order: the data fixtures are written with the recorded schema.
 PARTS: dict[str, Callable[[Version, Path], None]] = {
+    "types": public_types.record,
     "wire": wire.record,
     "help": usage.record,
     "cli": partial(scenario.record, "basic"),
