@@ -16,8 +16,8 @@ use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::pb::access::v1::Verb;
-use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::{Consistency, RequestHeader};
 use tokio::time::Instant;
 
 use super::policy::RateCharge;
@@ -97,8 +97,12 @@ impl Server {
         if !requests::is_write(request) {
             requests::local::check_level(&self.shared, view, requests::level(request))?;
         }
+        // An operator saves the data of a lone restored node with stale scans, which need no quorum.
+        let is_stale_scan = matches!(request, Request::Scan(scan) if scan.read.is_some_and(|read| read.consistency() == Consistency::Stale));
         let Some(cursor) = cursor_origin::of_request(request) else { return Ok(()) };
-        self.shared.check_not_restored()?;
+        if !is_stale_scan {
+            self.shared.check_not_restored()?;
+        }
         cursor_origin::remove(cursor, self.shared.cluster_id(), space.first_generation)
     }
 

@@ -4,7 +4,8 @@
 //! a new generation of every keyspace. A marked node clears its mark once it has that catalog.
 //!
 //! Invariants:
-//! - a marked node neither issues nor accepts a position, a cursor or an etcd revision, and runs no controller;
+//! - a marked node runs no controller, and neither issues nor accepts a position, an etcd revision, or a cursor of a scan
+//!   that is not stale;
 //! - the mark is durable, and is cleared only after the new generations are, so a crash at most repeats the change;
 //! - an unmarked voter of the catalog that accepts this node proves that no change is due. Either the change was made,
 //!   or the cluster's history was never undone.

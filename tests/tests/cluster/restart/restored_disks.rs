@@ -77,6 +77,9 @@ async fn a_cluster_that_is_restored_from_its_disks_ends_earlier_positions_once()
     for number in [1, 2] {
         cluster.node_mut(number).start().await?;
         cluster.node(number).await_log("counts as restored").await?;
+        let export = ["export", "-", "--no-snapshot", "--consistency", "stale"];
+        let endpoints = [cluster.node(number).address()];
+        wait::until("an export without a quorum", HANG_TIMEOUT, || kvctl::expect(&endpoints, &export, 0)).await?;
         cluster.node_mut(number).kill().await?;
     }
     cluster.node_mut(1).start().await?;
