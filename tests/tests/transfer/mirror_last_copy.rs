@@ -140,6 +140,9 @@ async fn a_mirror_leaves_its_table_alone_until_a_killed_recovery_is_finished_or_
     // The user may only read a view of the table.
     site.recreate("users").await?;
     site.kill_recovery(&format!("postgres://reader:sesame@127.0.0.1:{}/postgres", site.postgres.port())).await?;
+    // The import of a view that omits rows does not end the recovery.
+    site.postgres.rows("CREATE VIEW urgent AS SELECT * FROM users WHERE key = '1'").await?;
+    kvctl::expect(&site.cluster.endpoints(), &["-k", "users", "import", &url, "--table", "urgent"], 0).await?;
     let mirror = site.mirror("users", "users")?;
     site.await_message(WAITS).await?;
     site.import(0).await?;

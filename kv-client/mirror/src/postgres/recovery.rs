@@ -18,7 +18,7 @@ use tonic::Code;
 use super::error::{FINISH_RECOVERY, Result, TableError};
 
 /// The tables with a mirror's columns among a relation and those that it is a view of. Each comes with its database,
-/// OID and name, and with the name of its `kv_mirrors` if the user may read that.
+/// OID and name, the name of its `kv_mirrors` if the user may read that, and whether it is that relation itself.
 const SOURCE_TABLES: &str = "WITH RECURSIVE used (relation) AS (
         SELECT to_regclass($1)::oid
         UNION SELECT refobjid FROM used
@@ -30,7 +30,7 @@ const SOURCE_TABLES: &str = "WITH RECURSIVE used (relation) AS (
         SELECT oid::regclass::text FROM pg_catalog.pg_class
         WHERE relname = 'kv_mirrors' AND relnamespace = source.relnamespace
         AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(oid, 'SELECT')
-    )
+    ), source.oid = to_regclass($1)::oid
     FROM used JOIN pg_catalog.pg_class AS source ON source.oid = relation
     WHERE relkind = 'r' AND 5 = (
         SELECT count(*) FROM pg_catalog.pg_attribute
@@ -86,6 +86,7 @@ pub struct Recovery {
     marker: Marker,
     /// The id of the keyspace whose rows the table has, if the user may read it.
     rows_keyspace_id: Option<i64>,
+    reads_all_rows: bool,
 }
 
 impl Recovery {
@@ -102,7 +103,7 @@ impl Recovery {
                 rows_keyspace_id = Some(row.try_get(0)?);
             }
             let marker = Marker::new(keyspace, table.try_get(0)?, oid, table.try_get(2)?);
-            recoveries.push(Self { marker, rows_keyspace_id });
+            recoveries.push(Self { marker, rows_keyspace_id, reads_all_rows: table.try_get(4)? });
         }
         Ok(recoveries)
     }
@@ -135,6 +136,12 @@ impl Recovery {
             ));
         }
         Ok(())
+    }
+
+    /// Returns whether the import reads the table itself. A view may omit rows, so its import does not end the recovery.
+    #[must_use]
+    pub fn reads_all_rows(&self) -> bool {
+        self.reads_all_rows
     }
 
     /// Deletes the marker. Call this once every row has been imported.

@@ -89,18 +89,18 @@ impl Table {
         Ok(())
     }
 
-    /// Lets the mirror continue after an import that ended with `exit`, unless the table has rows that were skipped.
+    /// Lets the mirror continue after an import that ended with `exit`, unless the table may have rows that it lacks.
     pub(super) async fn finish(&self, context: &Context, exit: Exit) -> Result<Exit, Failure> {
         for recovery in self.begun.get().into_iter().flatten() {
             let command = recovery.abandon_command();
-            if exit == Exit::Ok {
+            if exit == Exit::Ok && recovery.reads_all_rows() {
                 let advice =
                     format!("all rows were imported, but a mirror of this keyspace waits until you run {command}");
                 recovery.finish().await.map_err(|error| error.write("end the recovery").advise(advice))?;
             } else {
+                let rows = if exit == Exit::Ok { "any rows that the view omits" } else { "the skipped rows" };
                 context.output.note(&format!(
-                    "a mirror of this keyspace leaves the table alone, so that you can save the skipped rows; then run \
-                     {command}"
+                    "a mirror of this keyspace leaves the table alone, so that you can save {rows}; then run {command}"
                 ));
             }
         }
