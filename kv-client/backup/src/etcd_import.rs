@@ -40,6 +40,10 @@ const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The revision of a keyspace that was never written.
 const FIRST_REVISION: i64 = 1;
 
+/// Ends the source's name in the marker of an import that keeps lease ids. Release e55afe38 then refuses to resume that
+/// import: it would move the keys to new leases, and leave the original leases alive.
+const KEEPS_LEASES: &str = "-leases";
+
 /// Identifies a sequence of entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Fingerprint {
@@ -102,9 +106,12 @@ impl Found {
             "import into a new keyspace. To discard this one, run `kvctl keyspace delete {name}`, create it again, and \
              repeat its grants"
         );
+        let content = |SourceState { cluster_id, keyspace_id, at }: &SourceState| {
+            (cluster_id.trim_end_matches(KEEPS_LEASES).to_owned(), *keyspace_id, *at)
+        };
         match (&self.marker, self.revision) {
-            (Some(marker), Some(_)) if marker.state == *wanted => Ok(Stage::Opened),
-            (Some(marker), None) if marker.state == *wanted => Ok(Stage::Closed),
+            (Some(marker), Some(_)) if content(&marker.state) == content(wanted) => Ok(Stage::Opened),
+            (Some(marker), None) if content(&marker.state) == content(wanted) => Ok(Stage::Closed),
             (Some(Marker { origin, .. }), _) => {
                 let why = format!("keyspace {name} holds an unfinished import or restore of other data");
                 let command = if origin.command.is_empty() { "kvctl backup restore" } else { &origin.command };
@@ -165,8 +172,9 @@ impl<'a> Import<'a> {
         let now = barrier_timestamp(&keyspace).await.doing(|| format!("read the time of keyspace {name}"))?;
         check_revision(source.revision, raised_revision(now))?;
         let origin = Origin { command: source.command, backup_id: id, timestamp: None };
-        let marker = Marker { origin, state, ..Marker::default() };
+        let mut marker = Marker { origin, state, ..Marker::default() };
         let (lease_rows, new_leases) = if accepts_copies(client).await? {
+            marker.state.cluster_id.push_str(KEEPS_LEASES);
             (source.leases.into_iter().map(|(id, ttl)| lease_row(LeaseId(id), ttl)).collect(), None)
         } else {
             (Vec::new(), Some(NewLeases::new(source.leases)))
@@ -328,6 +336,16 @@ mod tests {
         assert_eq!(stage(Some(900), false, Some(7)), Some(Stage::Opened));
         assert_eq!([stage(Some(1), false, None), stage(Some(3), true, None), stage(None, false, None)], [None; 3]);
         assert_eq!([stage(None, false, Some(8)), stage(Some(900), false, Some(8))], [None; 2]);
+    }
+
+    #[test]
+    fn an_import_resumes_whether_or_not_the_earlier_one_kept_lease_ids() {
+        let state = |name: &str| SourceState { cluster_id: name.to_owned(), ..SourceState::default() };
+        for (marked, wanted) in [("etcd-1-0a", "etcd-1-0a-leases"), ("etcd-1-0a-leases", "etcd-1-0a")] {
+            let marker = Some(Marker { state: state(marked), ..Marker::default() });
+            let found = Found { revision: None, is_empty: false, marker };
+            assert_eq!(found.stage("store", &state(wanted)).ok(), Some(Stage::Closed));
+        }
     }
 
     #[test]
