@@ -317,7 +317,7 @@ impl RoutingState<'_> {
         if header.wrong_node == i32::from(WrongNode::Redirect) || header.hops >= HOPS_MAX {
             self.plan_redirect(shard, leader, seen)
         } else {
-            self.plan_forward(shard, leader, header.hops, seen)
+            self.plan_forward(shard, leader, need, header.hops, seen)
         }
     }
 
@@ -333,15 +333,24 @@ impl RoutingState<'_> {
         }
     }
 
-    fn plan_forward(&self, shard: &ShardInfo, leader: Option<NodeId>, hops: u32, seen: Observations<'_>) -> RoutePlan {
+    fn plan_forward(
+        &self,
+        shard: &ShardInfo,
+        leader: Option<NodeId>,
+        need: ReplicaRequirement,
+        hops: u32,
+        seen: Observations<'_>,
+    ) -> RoutePlan {
         let state = leader.map(seen.liveness);
         if state == Some(Liveness::Up)
             && let Some(plan) = leader.and_then(|leader| self.forward_to(leader))
         {
             return plan;
         }
-        // A leader that has not been replaced by now may be cut off from this node alone.
-        let needs_relay = seen.hosted.is_none() || (state == Some(Liveness::Down) && hops == 0);
+        // A leader that has not been replaced by now may be cut off from this node alone. A read that the local replica
+        // has refused may find its data on another follower.
+        let may_find_more = state == Some(Liveness::Down) || need == ReplicaRequirement::Any;
+        let needs_relay = seen.hosted.is_none() || (may_find_more && hops == 0);
         if needs_relay && let Some(plan) = self.guess(shard, seen) {
             return plan;
         }
