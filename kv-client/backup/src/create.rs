@@ -44,7 +44,7 @@ pub use crate::snapshot::{PIN_MAX, PIN_MIN, SnapshotPins};
 pub const STARTS_MAX: u32 = 5;
 
 /// The time that all nodes get to learn of a deletion.
-const RESTART_BACKOFF: Duration = Duration::from_millis(200);
+pub const RESTART_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The options of [`create`].
 #[derive(Clone, Debug, Default)]

@@ -2,7 +2,7 @@
 //!
 //! Not here: when a backup is due, its target, and recording its result (`work`).
 
-use kv_backup::create::{Options, STARTS_MAX, create};
+use kv_backup::create::{Options, RESTART_BACKOFF, STARTS_MAX, create};
 use kv_backup::error::Result;
 use kv_backup::keyspaces::{is_erased, serving, tenants_of, was_deleted};
 use kv_backup::manifest::Manifest;
@@ -48,6 +48,7 @@ pub(super) async fn back_up(
             Err(error) if may_restart && was_deleted(client, &named, error).await => starts += 1,
             Ok(_) | Err(_) => return made,
         }
+        tokio::time::sleep(RESTART_BACKOFF).await;
     }
 }
 
