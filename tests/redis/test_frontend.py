@@ -148,6 +148,24 @@ class Tracking(EmptyDatabase):
         self.await_cached("", "GET", "a")
 
 
+class ClusterPorts(EmptyDatabase):
+    """Runs before `Discovery`, after whose restarts each cluster port covers all slots."""
+
+    def test_the_counts_of_the_cluster_ports_add_up(self) -> None:
+        tagged = [f"{{a}}{number}" for number in range(1500)]
+        self.assertEqual(self.writer.call("MSET", *(word for key in KEYS + tagged for word in (key, "x"))), OK)
+        clients: list[Any] = [self.enterContext(Redis(node.host, redis_cluster_port(), **TIMEOUTS)) for node in nodes]
+        self.assertEqual(sum(client.dbsize() for client in clients), 1503)
+        self.assertEqual(sum(len(list(client.scan_iter(count=100))) for client in clients), 1503)
+        until(lambda: self.assertEqual(sum(one.info().get("db0", {"keys": 0})["keys"] for one in clients), 1503))
+        self.assertEqual(sum(client.memory_stats()["keys.count"] for client in clients), 1503)
+        with closing(Connection((nodes[1].host, redis_cluster_port()))) as server:
+            self.assertEqual(server.call("CLUSTER", "COUNTKEYSINSLOT", 15495).text, b"1501")
+            self.assertEqual(len(set(server.call("CLUSTER", "GETKEYSINSLOT", 15495, 1200).items)), 1200)
+            server.call("SUBSCRIBE", "news")
+            self.assertEqual([client.pubsub_numsub("news")[0][1] for client in clients], [0, 1, 0])
+
+
 class Discovery(EmptyDatabase):
     """Clients that are configured with the nodes as their sentinels."""
 
@@ -223,17 +241,3 @@ class Inspection(EmptyDatabase):
             self.writer.call_all([("GET", key), ("SET", key, 1), ("EXISTS", key, key), ("PEXPIRE", key, 50)])
         self.assertEqual((counts("keyspace_hits"), counts("keyspace_misses")), ([6, 0, 0], [3, 0, 0]))
         until(lambda: self.assertEqual(sum(counts("expired_keys")), 3))
-
-    def test_the_counts_of_the_cluster_ports_add_up(self) -> None:
-        tagged = [f"{{a}}{number}" for number in range(1500)]
-        self.assertEqual(self.writer.call("MSET", *(word for key in KEYS + tagged for word in (key, "x"))), OK)
-        clients: list[Any] = [self.enterContext(Redis(node.host, redis_cluster_port(), **TIMEOUTS)) for node in nodes]
-        self.assertEqual(sum(client.dbsize() for client in clients), 1503)
-        self.assertEqual(sum(len(list(client.scan_iter(count=100))) for client in clients), 1503)
-        until(lambda: self.assertEqual(sum(one.info().get("db0", {"keys": 0})["keys"] for one in clients), 1503))
-        self.assertEqual(sum(client.memory_stats()["keys.count"] for client in clients), 1503)
-        with closing(Connection((nodes[1].host, redis_cluster_port()))) as server:
-            self.assertEqual(server.call("CLUSTER", "COUNTKEYSINSLOT", 15495).text, b"1501")
-            self.assertEqual(len(set(server.call("CLUSTER", "GETKEYSINSLOT", 15495, 1200).items)), 1200)
-            server.call("SUBSCRIBE", "news")
-            self.assertEqual([client.pubsub_numsub("news")[0][1] for client in clients], [0, 1, 0])
