@@ -37,6 +37,8 @@ use crate::write::{WRITE_TIMEOUT, Writer};
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(60);
 const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The revision of a keyspace that was never written.
 const FIRST_REVISION: i64 = 1;
 
@@ -231,7 +233,11 @@ impl<'a> Import<'a> {
         }
         let progress = Progress::new(None);
         let writer = Writer::new(&self.keyspace, &progress).copying_etcd(self.new_leases.is_none());
-        writer.limited_by(self.limiter.clone()).put_all(entries).await
+        let writer = writer.limited_by(self.limiter.clone());
+        tokio::select! {
+            written = writer.put_all(entries) => written,
+            error = self.await_takeover() => Err(error),
+        }
     }
 
     /// Writes the leases, opens the keyspace, and returns its revision.
@@ -270,6 +276,18 @@ impl<'a> Import<'a> {
             return Err(taken_over(name));
         }
         Ok(())
+    }
+
+    /// Returns once another command has replaced or opened the keyspace. Writes do not notice: an open keyspace answers
+    /// "not ready", which they retry until their timeout.
+    async fn await_takeover(&self) -> BackupError {
+        loop {
+            sleep(TAKEOVER_POLL_INTERVAL).await;
+            // The writes report other errors.
+            if let Err(error @ BackupError::Refused { .. }) = self.check_not_taken_over().await {
+                return error;
+            }
+        }
     }
 
     /// Waits until the leader serves etcd clients, or refuses them. Returns the revision that it serves.
