@@ -43,6 +43,12 @@ async fn is_accepted(keyspace: &Keyspace, position: &WatchPosition) -> Result<bo
     .await
 }
 
+/// Returns the new keyspace's id.
+async fn create_keyspace(cluster: &Cluster, name: &str) -> Result<u32> {
+    kvctl::expect(&cluster.endpoints(), &["keyspace", "create", name, "--shards", "1"], 0).await?;
+    Ok(cluster.client().await?.keyspace(name).routes().await?.keyspace().0)
+}
+
 async fn etcd_put(cluster: &Cluster) -> Result<i64> {
     let put = || async { Ok(cluster.etcd_client(1, STORE).await?.put("key", "v").await?) };
     wait::until("an etcd write", HANG_TIMEOUT, put).await
@@ -65,6 +71,11 @@ async fn a_cluster_that_is_restored_from_its_disks_ends_earlier_positions_once()
     cluster.start_all().await?;
     ensure!(is_accepted(&keyspace, &before_copy).await?, "a restart has ended a position");
 
+    // The client caches the routes of a split that is then undone.
+    let shard = keyspace.routes().await?.shards().first().context("the keyspace has no shard")?.shard().0.to_string();
+    kvctl::expect(&cluster.endpoints(), &["shard", "split", &shard, "--at", "b"], 0).await?;
+    keyspace.batch().put("a", "v").put("b", "v").await?;
+    let undone_id = create_keyspace(&cluster, "undone").await?;
     keyspace.put("undone", "v").await?;
     let undone = position(&keyspace).await?;
     let cursor = keyspace.scan().page_size(1).page(None).await?.next.context("the scan has one page")?;
@@ -93,6 +104,7 @@ async fn a_cluster_that_is_restored_from_its_disks_ends_earlier_positions_once()
     })
     .await?;
 
+    wait::until("a write by the undone routes", HANG_TIMEOUT, || async { Ok(keyspace.put("b", "v").await?) }).await?;
     let after_restore = position(&keyspace).await?;
     cluster.node_mut(3).start().await?;
     wait::until("the last node to learn of the new generation", HANG_TIMEOUT, || async {
@@ -101,6 +113,7 @@ async fn a_cluster_that_is_restored_from_its_disks_ends_earlier_positions_once()
     })
     .await?;
     ensure!(is_accepted(&keyspace, &after_restore).await?, "a node that started late has ended a position");
+    ensure!(create_keyspace(&cluster, "later").await? > undone_id, "a keyspace id is used again");
 
     cluster.kill_all().await?;
     cluster.start_all().await?;
