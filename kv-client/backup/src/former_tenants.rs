@@ -10,11 +10,32 @@ use std::collections::BTreeMap;
 use kv_client::Client;
 
 use crate::error::{BackupError, Result};
-use crate::keyspaces::catalog;
+use crate::keyspaces::{catalog, serving, tenants_of};
 use crate::manifest::Manifest;
 use crate::source::Source;
 use crate::target::Target;
 use crate::users::Users;
+
+/// Refuses to restore a tenant's keyspace into an existing one of another tenant, to which the restored grants would give
+/// the first tenant's users access.
+pub(crate) async fn check_existing(client: &Client, users: &Users, sources: Vec<&Source<'_>>) -> Result<()> {
+    let keyspaces = serving(client).await?;
+    let tenants = tenants_of(client, &keyspaces).await?;
+    for Source { last, from, to, .. } in sources {
+        let keyspace = keyspaces.iter().find(|keyspace| keyspace.name == *to);
+        let owner = keyspace.and_then(|keyspace| tenants.iter().find(|tenant| tenant.tenant_id == keyspace.tenant_id));
+        if let Some((former, owner)) = users.tenant_of(last).zip(owner).filter(|(former, owner)| *former != owner.name)
+        {
+            let why = format!(
+                "keyspace {to} belongs to tenant {}, but --users would restore the grants of keyspace {from} of tenant \
+                 {former} on it",
+                owner.name
+            );
+            return Err(BackupError::refused(why, "restore it under another name, or without --users"));
+        }
+    }
+    Ok(())
+}
 
 /// Returns the tenants of the `created` keyspaces by the keyspaces' new names, and warns about those that may lose
 /// theirs. `restored` is present if the restore also creates the backup's tenants.

@@ -319,6 +319,9 @@ pub async fn restore_keyspaces<'c>(
     if let Some(any) = existing.any().filter(|_| jobs.iter().any(|job| !job.is_staged)) {
         check_clock(&client.keyspace(any), jobs.iter().map(|job| job.source.at).max().unwrap_or_default()).await?;
     }
+    if let Some(users) = &options.users {
+        former_tenants::check_existing(client, users, jobs.iter().map(|job| &job.source).collect()).await?;
+    }
     let created = jobs.iter().filter(|job| job.creates_keyspace()).map(|job| &job.source).collect();
     let former = former_tenants::choose(client, target, &start, options.users.as_ref(), created, &mut warnings).await?;
     let mut swaps = Vec::new();

@@ -7,6 +7,7 @@ use kv_client::latest::access::{
     DeleteRoleRequest, DeleteTenantRequest, ListUsersRequest, SaveRoleRequest, SaveTenantRequest, SaveUserRequest,
 };
 use kv_client::latest::admin::CreateKeyspaceRequest;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
@@ -55,5 +56,30 @@ async fn a_grant_does_not_pass_to_the_next_default_keyspace() -> Result<()> {
     wait::until("the name to be free", HANG_TIMEOUT, || site.run("keyspace create default --tenant other")).await?;
     site.run("put card 4111").await?;
     site.refuses(Some(&user), "get card", "may not").await?;
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_of_users_does_not_give_them_the_keyspace_of_another_tenant() -> Result<()> {
+    let site = Site::start(Settings::default().nodes(1).shards(1)).await?;
+    let directory = tempfile::tempdir()?;
+    let endpoints = site.cluster.endpoints();
+    let run = async |command: &str, code| {
+        let command = command.replace("TARGET", &directory.path().display().to_string());
+        kvctl::expect(&endpoints, &command.split(' ').collect::<Vec<_>>(), code).await
+    };
+    for command in [
+        "tenant create first",
+        "tenant create second",
+        "keyspace create orders --tenant first",
+        "backup create TARGET --users",
+        "keyspace delete orders --yes",
+        "keyspace create orders --tenant second",
+    ] {
+        run(command, 0).await?;
+    }
+    let refusal = run("backup restore TARGET --only orders --users", 1).await?.stderr;
+    ensure!(refusal.contains("belongs to tenant second"), "{refusal}");
+    run("backup restore TARGET --only orders", 0).await?;
     site.cluster.finish().await
 }
