@@ -162,7 +162,7 @@ pub fn outcome_unknown(shard: ShardId) -> ServiceError {
 }
 
 fn stopped() -> ServiceError {
-    not_ready("it is stopping", STOPPED_RETRY)
+    not_ready("it is stopping, or has stopped its replica of the shard", STOPPED_RETRY)
 }
 
 #[cfg(test)]

@@ -192,7 +192,7 @@ fn statement(name: &str, erased: &EraseTenantResponse) -> String {
     if erased.unreached_node_ids.is_empty() {
         text.push_str(
             "\nNo node has them. Erasure does not cover key names or copies of the data directories: see \
-         docs/security.md.",
+         docs/encryption.md.",
         );
     } else {
         let missing = human::nodes(&erased.unreached_node_ids);

@@ -144,8 +144,8 @@ impl MirrorReporter<'_> {
         match event {
             MirrorEvent::Waits => self.warn("another process is writing the table; waiting for it to stop"),
             MirrorEvent::Anew => self.warn(&format!(
-                "the changes since the last run were compacted, so the keyspace is copied again: {} retains \
-                 changes for longer",
+                "the changes since the last run were compacted, or undone by a recovery of the cluster, so the keyspace \
+                 is copied again: {} retains changes for longer",
                 format_args!(
                     "kvctl keyspace update {} --retention 1h",
                     values::show(self.context.global.keyspace.as_bytes())
