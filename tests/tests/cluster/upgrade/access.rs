@@ -99,7 +99,7 @@ impl Fixture {
         let response = http::send_with(&cluster.node(node).http_address(), "GET", &path, &[&bearer], "").await?;
         ensure!(response.body.contains(SECRET), "REST: {response:?}");
 
-        let mut redis = TcpStream::connect(&self.redis_addresses[node - 1]).await?;
+        let mut redis = TcpStream::connect(self.redis_addresses.get(node - 1).context("no Redis port")?).await?;
         let commands = [vec!["AUTH", token], vec!["HSET", key, "field", SECRET], vec!["HGET", key, "field"]];
         let reply = exchange(&mut redis, &commands, |_| ()).await?;
         ensure!(reply == Reply::Bulk(SECRET.into()), "Redis: {reply:?}");
