@@ -90,12 +90,14 @@ struct Base {
 }
 
 /// Returns, by keyspace ID, the backups that restore each name at `from`. One that has lost its base counts besides the
-/// last intact one, because the base may be put back.
-fn bases(backups: &[Backup], from: Timestamp) -> BTreeMap<u32, Vec<Base>> {
+/// last intact one, because the base may be put back, unless it was just `pruned`.
+fn bases(backups: &[Backup], pruned: &[String], from: Timestamp) -> BTreeMap<u32, Vec<Base>> {
     let mut bases = BTreeMap::<u32, Vec<Base>>::new();
     let mut settled = BTreeSet::new();
     let mut omitted_at = None;
-    for Backup { manifest, is_intact, .. } in backups.iter().rev().filter(|one| one.manifest.timestamp() <= from) {
+    let counts = |one: &&Backup| one.is_intact || one.is_baseline || !pruned.contains(&one.manifest.id);
+    let earlier = backups.iter().rev().filter(|one| one.manifest.timestamp() <= from);
+    for Backup { manifest, is_intact, .. } in earlier.filter(counts) {
         for (name, keyspace) in &manifest.keyspaces {
             if !settled.contains(name) {
                 bases.entry(keyspace.keyspace_id).or_default().push(Base { at: manifest.timestamp(), omitted_at });
@@ -120,7 +122,7 @@ async fn prune_cluster(
     from: Timestamp,
 ) -> Result<usize> {
     let records = Record::read_all(target, cluster_id).await?;
-    let mut bases = bases(backups, from);
+    let mut bases = bases(backups, pruned, from);
     for Unfinished { at, keyspace_ids, .. } in unfinished.iter().filter(|one| one.cluster_id == cluster_id) {
         for id in keyspace_ids {
             bases.entry(*id).or_default().push(Base { at: *at, omitted_at: None });
@@ -354,7 +356,7 @@ mod tests {
 
     /// Returns the times of the backups from which the archive of each keyspace is kept at 40 ms.
     fn kept(backups: &[Backup]) -> Vec<(u32, u64)> {
-        let bases = bases(backups, Timestamp::from_millis(40)).into_iter();
+        let bases = bases(backups, &[], Timestamp::from_millis(40)).into_iter();
         let bases = bases.flat_map(|(id, bases)| bases.into_iter().map(move |base| (id, base)));
         bases.filter(|(_, base)| base.is_needed(Timestamp(0))).map(|(id, base)| (id, base.at.millis())).collect()
     }
@@ -372,6 +374,13 @@ mod tests {
     }
 
     #[test]
+    fn a_pruned_backup_without_its_base_does_not_hold_the_archive() {
+        let backups = [10, 30].map(|at| Backup { is_intact: false, ..Backup::partial(at, &[("k", 2)]) });
+        let bases = bases(&backups, &[backups[0].manifest.id.clone()], Timestamp::from_millis(40));
+        assert_eq!(bases[&2], [Base { at: Timestamp::from_millis(30), omitted_at: None }]);
+    }
+
+    #[test]
     fn a_baseline_stays_until_a_later_backup_of_its_keyspace_is_old_enough() {
         let baseline = Backup::baseline(20, ("k", 2));
         let superseded_with = |other: Backup, from, archive_end| {
@@ -379,7 +388,7 @@ mod tests {
             let mut backups = [baseline.clone(), other];
             backups.sort_by_key(|backup| backup.manifest.at);
             let ends = BTreeMap::from([(2, Timestamp::from_millis(archive_end))]);
-            is_superseded(&baseline.manifest, &bases(&backups, from), &ends, from)
+            is_superseded(&baseline.manifest, &bases(&backups, &[], from), &ends, from)
         };
         let superseded = |other, from| superseded_with(other, from, 25);
         let only = |at, keyspace| Backup::partial(at, &[keyspace]);
