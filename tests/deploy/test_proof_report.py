@@ -317,7 +317,7 @@ class Figures(unittest.TestCase):
             self.assertIn("as of 2026-08-21", text)
             self.assertEqual("a local copy" in text, is_local)
 
-    def test_the_soak_shows_what_was_not_served_and_what_grew(self) -> None:
+    def test_the_soak_shows_unserved_seconds_and_growing_resources(self) -> None:
         requests = {"requests": 1_000_000, "requests_served": 999_899, "seconds": 1000, "seconds_served": 999}
         disk = {"kind": "soak-resource", "name": "disk", "node": 2, "flat": 0}
         text = page_of(passed("soak", {"kind": "soak-protocol", "name": "Redis", **requests}, disk))
