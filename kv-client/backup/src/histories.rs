@@ -87,6 +87,14 @@ async fn archivers_of_two_releases_share_a_target() {
     run_many(Builds::Mixed).await;
 }
 
+/// In the first two, both old archivers begin at the start of the archive. The third prunes a backup without its base.
+#[tokio::test]
+async fn histories_that_once_failed_pass() {
+    for seed in [1171, 3430, 25_648_550] {
+        run(seed, Builds::Mixed, &mut Counts::default()).await;
+    }
+}
+
 #[tokio::test]
 async fn a_target_that_an_earlier_release_has_pruned_is_restored_exactly_or_with_a_warning() {
     run_many(Builds::MixedWithOldPruning).await;

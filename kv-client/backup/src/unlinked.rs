@@ -138,8 +138,10 @@ impl IdlePeriods {
         self.ends.binary_search(&at).is_ok()
     }
 
+    /// Returns whether an idle file may have ended at `at` before it was overwritten. The first one of an archive ends
+    /// where it starts.
     fn spans(&self, at: Timestamp) -> bool {
-        let earlier = self.starts.partition_point(|(start, _)| *start < at).checked_sub(1);
+        let earlier = self.starts.partition_point(|(start, _)| *start <= at).checked_sub(1);
         earlier.and_then(|index| self.starts.get(index)).is_some_and(|(_, end)| *end > at)
     }
 }
