@@ -71,6 +71,7 @@ async fn a_cluster_that_is_restored_from_its_disks_ends_earlier_positions_once()
     cluster.start_all().await?;
     ensure!(is_accepted(&keyspace, &before_copy).await?, "a restart has ended a position");
 
+    let cursor = keyspace.scan().page_size(1).page(None).await?.next.context("the scan has one page")?;
     // The client caches the routes of a split that is then undone.
     let shard = keyspace.routes().await?.shards().first().context("the keyspace has no shard")?.shard().0.to_string();
     kvctl::expect(&cluster.endpoints(), &["shard", "split", &shard, "--at", "b"], 0).await?;
@@ -78,7 +79,6 @@ async fn a_cluster_that_is_restored_from_its_disks_ends_earlier_positions_once()
     let undone_id = create_keyspace(&cluster, "undone").await?;
     keyspace.put("undone", "v").await?;
     let undone = position(&keyspace).await?;
-    let cursor = keyspace.scan().page_size(1).page(None).await?.next.context("the scan has one page")?;
     etcd_put(&cluster).await?;
     let undone_revision = etcd_put(&cluster).await?;
     cluster.kill_all().await?;
