@@ -196,7 +196,14 @@ pub(super) async fn prune_at(world: &mut World<'_>, from: Timestamp, counts: &mu
     let kept = |listed| times(listed).into_iter().filter(|(_, ms)| *ms >= from.millis()).collect::<Vec<_>>();
     assert!(kept(&before) == kept(&after), "pruning at {from:?} has changed\n{before:?}\nto\n{after:?}");
     for (old, new) in before.iter().zip(&after).filter(|(old, _)| world.ids.contains(&old.keyspace_id)) {
-        assert_eq!(old.range.map(|range| range.until_ms), new.range.map(|range| range.until_ms), "{old:?}");
+        let until_ms = |one: &KeyspaceCoverage| one.range.map(|range| range.until_ms);
+        if let (Some(latest), None) = (until_ms(old), until_ms(new)) {
+            // No time before the oldest backup is listed, but `--at latest` still finds a baseline.
+            let restored = restore(world, std::slice::from_ref(&old.name), None, None, counts).await;
+            assert_eq!(restored.unwrap(), [latest], "{old:?}");
+        } else {
+            assert_eq!(until_ms(old), until_ms(new), "{old:?}");
+        }
     }
     for former in before.iter().filter(|one| !world.ids.contains(&one.keyspace_id)) {
         restore_kept_times(world, former, from, counts).await;
