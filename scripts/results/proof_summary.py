@@ -1,6 +1,6 @@
 """The summary of the long tier, for readers who do not know the tests.
 
-It tells these apart: a broken guarantee, a failure whose cause is not recorded, an open failure with a known cause, a
+It distinguishes a broken guarantee, a failure whose cause is not recorded, an open failure with a known cause, a
 fixed failure, and a check that did not run. It claims that no guarantee was broken only if every failure that stands
 has another recorded cause.
 """

@@ -111,7 +111,7 @@ class Files(unittest.TestCase):
 
 
 class Findings(unittest.TestCase):
-    """A broken guarantee, an unexplained, open or fixed failure, and a check that did not run are told apart."""
+    """The summary distinguishes broken guarantees, unexplained, open and fixed failures, and checks not run."""
 
     def assert_reported(self, records: list[Record], sentence: str, cell: str, *, is_clear: bool) -> None:
         parts = (Part("storms", records), passed("disks", CUTS))

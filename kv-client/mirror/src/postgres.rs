@@ -165,7 +165,7 @@ impl Mirror {
     }
 
     /// Keeps a keyspace that was just created again from emptying the table, which may be the last copy of its data.
-    /// `start` is a current checkpoint. It tells apart the keyspaces named `default`, which all have the same id.
+    /// `start` is a current checkpoint. It distinguishes the keyspaces named `default`, which all have the same id.
     async fn refuse_empty_successor(&self, table: &Table, source: &Source, start: &Checkpoint) -> Result<()> {
         let what = if !table.has_id_of(source) {
             "and the table has the rows of the deleted one"
