@@ -49,7 +49,7 @@ impl Inbound for Replica {
             FrameKind::Checked => async move { self.checked(from.replica, &body) }.boxed(),
             FrameKind::ReadIndex => async move { self.serve_read_index(from.replica).await }.boxed(),
             FrameKind::Confirm => futures::future::ready(self.confirm(&body)).boxed(),
-            FrameKind::Unspecified => async { Err("unknown frame kind".to_owned()) }.boxed(),
+            FrameKind::ReserveDisk | FrameKind::Unspecified => async { Err("unknown frame kind".to_owned()) }.boxed(),
         }
     }
 
