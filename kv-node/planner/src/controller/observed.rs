@@ -86,6 +86,17 @@ pub struct Reconciled {
     pub shards: Vec<u64>,
 }
 
+/// Why a shard's leader offered no key at which to halve the shard's requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SplitRefusal {
+    /// One key, or one hash slot, receives most of the requests.
+    HotKey,
+    /// Most requests would span the split key, and become transactions or scans of two shards.
+    SpanningRequests,
+    /// The leader has sampled too few requests, or gave no reason.
+    Unknown,
+}
+
 /// CPU use in cores, averaged over one minute and over ten.
 pub type Cores = [f64; 2];
 
@@ -128,6 +139,10 @@ pub struct Observed {
     pub stuck: BTreeSet<u64>,
     /// Shards in which no split key was found recently.
     pub unsplittable: BTreeSet<u64>,
+    /// Shards that could not be split by load recently, and why.
+    pub split_refusals: BTreeMap<u64, SplitRefusal>,
+    /// Responding nodes that are unfit or have not recovered for long enough. They receive no leaders or replicas.
+    pub sick: BTreeSet<u64>,
     /// Adjacent shards may be merged after staying small for this long; 0 disables merges.
     pub merge_after_ms: u64,
     /// Whether the cluster has been stable for long enough to balance it.

@@ -26,7 +26,7 @@ pub fn outlook(records: &Records, observed: Option<&Observed>) -> GetBalanceResp
     let first = || state.needed().first().map(|step| format!("another step has priority: {step}"));
     let waiting = state.balance_blocker().or_else(first);
     let waiting = waiting.or_else(|| if steps.is_empty() { state.lacks() } else { None }).unwrap_or_default();
-    GetBalanceResponse { paused, nodes: state.loads(), steps, waiting }
+    GetBalanceResponse { paused, nodes: state.loads(), steps, waiting, ..Default::default() }
 }
 
 impl ClusterState<'_> {
