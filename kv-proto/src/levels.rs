@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 30;
+pub const NEWEST: u32 = 31;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -183,6 +183,9 @@ pub const NAMED_JOIN_TOKENS: u32 = 30;
 /// A keyspace remembers its first generation, so that a forced recovery does not change its identity for requests.
 pub const FIRST_GENERATIONS: u32 = 30;
 
+/// An etcd write may have a session, which stores its reply for retries.
+pub const ETCD_SESSIONS: u32 = 31;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -205,7 +208,7 @@ const _: () = assert!(AUDIT_TRAILS <= NEWEST && NAMED_ATTEMPTS <= NEWEST && LEAS
 const _: () = assert!(
     RETAINED_SNAPSHOT_PINS <= NEWEST && REDIS_FENCES <= NEWEST && CURSOR_ORIGINS <= NEWEST && SCRIPT_QUOTAS <= NEWEST
 );
-const _: () = assert!(NAMED_JOIN_TOKENS <= NEWEST && FIRST_GENERATIONS <= NEWEST);
+const _: () = assert!(NAMED_JOIN_TOKENS <= NEWEST && FIRST_GENERATIONS <= NEWEST && ETCD_SESSIONS <= NEWEST);
 const _: () = assert!(HISTORY <= NEWEST && QUERY_STATS <= NEWEST && TRANSIENT_REDIS_REFUSALS <= NEWEST);
 const _: () = assert!(BLOB_FILES <= NEWEST && RANGE_TOMBSTONES <= NEWEST && INGESTION <= NEWEST && PATCHES <= NEWEST);
 const _: () = assert!(REDIS_KEYSPACES <= NEWEST && SNAPSHOT_RELEASE <= NEWEST && MERGED_CHANGE_BUFFERS <= NEWEST);

@@ -10,7 +10,7 @@ use kv_proto::pb::v1::EtcdVersion;
 use kv_proto::timestamp::Timestamp;
 use prost::Message as _;
 
-use super::{Command, EncodedCommand, Operation};
+use super::{Command, EncodedCommand, Operation, SessionTag};
 
 /// A transaction is small if it has at most this many conditions and operations, each on one key.
 const SMALL_TXN_ELEMENTS_MAX: usize = 8;
@@ -90,7 +90,14 @@ impl EtcdOperation<'_> {
     /// Encodes the command that consists of this operation.
     #[must_use]
     pub fn command(self) -> EncodedCommand {
-        EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations: vec![Operation::Etcd(self)] })
+        self.command_in(None)
+    }
+
+    /// Like [`Self::command`], for a call that is applied once per session and sequence. A session requires
+    /// [`kv_proto::levels::ETCD_SESSIONS`], because earlier builds ignore it.
+    #[must_use]
+    pub fn command_in(self, session: Option<SessionTag>) -> EncodedCommand {
+        EncodedCommand::new(&Command { session, conditions: Vec::new(), operations: vec![Operation::Etcd(self)] })
     }
 }
 
@@ -98,7 +105,13 @@ impl EncodedCommand {
     /// Encodes a validated call. A call without a kind only raises the revisions.
     #[must_use]
     pub fn etcd(call: &Call, generation: u64) -> Self {
-        EtcdOperation::Call { encoded: &call.encode_to_vec(), generation, is_small: is_small(call) }.command()
+        Self::etcd_in(None, call, generation)
+    }
+
+    /// Like [`Self::etcd`], with a session as in [`EtcdOperation::command_in`].
+    #[must_use]
+    pub fn etcd_in(session: Option<SessionTag>, call: &Call, generation: u64) -> Self {
+        EtcdOperation::Call { encoded: &call.encode_to_vec(), generation, is_small: is_small(call) }.command_in(session)
     }
 }
 

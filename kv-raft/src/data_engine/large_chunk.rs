@@ -104,7 +104,8 @@ impl<'a> ChunkValues<'a> {
 
 impl LocalReplicaState {
     /// Writes the earlier chunks and then this one to RocksDB, durably. If the chunk is a large deletion, it also deletes
-    /// the remaining keys of `ranges`. Returns the resulting progress. The caller holds the writer lock. Blocking.
+    /// the remaining keys of `ranges`, and then lets `complete` add the rows that depend on their number. Returns the
+    /// resulting progress. The caller holds the writer lock. Blocking.
     pub(crate) fn write_large_chunk(
         &self,
         store: &Store,
@@ -112,6 +113,7 @@ impl LocalReplicaState {
         values: &ChunkValues<'_>,
         ranges: &mut [DeletedRange],
         mut progress: Progress,
+        complete: impl FnOnce(&[DeletedRange], &mut ChunkWrites),
     ) -> Result<Arc<Progress>, DataError> {
         self.write_out(store)?;
         let drains = self.write_buffer.exclude_drains();
@@ -119,6 +121,7 @@ impl LocalReplicaState {
         let mut files = FileSet::new(store)?;
         if !ranges.is_empty() {
             large_deletion::write(store, self, &writing, &mut files, &mut changed, ranges, &mut progress)?;
+            complete(ranges, &mut changed);
         }
         let progress = Arc::new(progress);
         // The deleted ranges need no tombstones, because each of their keys has one.

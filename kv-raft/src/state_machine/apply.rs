@@ -14,7 +14,7 @@ use openraft::EntryPayload;
 use typed_arena::Arena;
 
 use super::commands::{Applier, Effects, EntryCommands, EntryPlace};
-use super::etcd::{DecodedCall, EtcdWriter};
+use super::etcd::{DecodedCall, EtcdWriter, stored_outcome};
 use super::footprint::Footprint;
 use super::history::HistoryWriter;
 use super::overlay::Overlay;
@@ -24,8 +24,8 @@ use crate::admin_command::AdminCommand;
 use crate::blocking::off_async_threads;
 use crate::command::{Command, EtcdOperation, Expected, Form, LEASED, Operation, Replies, Reply};
 use crate::data_engine::{
-    ChunkChanges, ChunkValues, DataEngine, DataError, DeletedRange, EtcdShard, LocalReplicaState, Progress, RowKind,
-    Store, Table, TransactionRecord, keys, rows,
+    ChunkChanges, ChunkValues, ChunkWrites, DataEngine, DataError, DeletedRange, EtcdShard, LocalReplicaState,
+    Progress, RowKind, Store, Table, TransactionRecord, keys, rows,
 };
 use crate::transaction::{Step, TransactionId};
 use crate::types::{Entry, LogId, StoredMembership};
@@ -151,6 +151,21 @@ impl<'a> Chunk<'a> {
             }
         }
         Ok(replies)
+    }
+
+    /// Adds the keys that the chunk's large deletion has removed from `ranges` to its reply, also in its session.
+    fn complete_large_deletion(&self, ranges: &[DeletedRange], replies: &mut [Replies], sessions: &mut Sessions) {
+        let Some(only) = replies.first_mut().and_then(|replies| replies.0.first_mut()) else { return };
+        if let Reply::Etcd { reply, .. } = only {
+            for range in ranges {
+                reply.results.get_mut(range.operation).into_iter().for_each(|result| result.changed += range.keys);
+            }
+        }
+        if let Some((_, Content::Commands(entry))) = self.entries.first()
+            && let Some(tag) = entry.commands.first().and_then(|command| command.session)
+        {
+            sessions.settle(&tag, stored_outcome(only));
+        }
     }
 }
 
@@ -370,7 +385,11 @@ impl Core {
         replica_state.raise_floor(progress.safepoint);
         let progress = if values.is_large() || !deleted_ranges.is_empty() {
             let ranges = &mut deleted_ranges;
-            off_async_threads(|| replica_state.write_large_chunk(&store, changed, &values, ranges, progress))?
+            let complete = |ranges: &[DeletedRange], changed: &mut ChunkWrites| {
+                chunk.complete_large_deletion(ranges, &mut replies, &mut self.sessions);
+                changed.sessions.extend(self.sessions.take_changed());
+            };
+            off_async_threads(|| replica_state.write_large_chunk(&store, changed, &values, ranges, progress, complete))?
         } else {
             let progress = Arc::new(progress);
             replica_state.write_buffer.add(&store, changed, Arc::clone(&progress));
@@ -378,7 +397,6 @@ impl Core {
         };
         replica_state.publish(progress);
         drop(absences);
-        add_deleted_keys(&mut replies, &deleted_ranges);
         if values.has_omitted() || !deleted_ranges.is_empty() {
             replica_state.change_buffer.restart(&replica_state.progress());
         } else if let Some(noted) = followed {
@@ -408,14 +426,6 @@ impl Core {
             }
             store.flush_if_behind()
         })
-    }
-}
-
-/// Completes the reply to a large deletion, if the chunk is one.
-fn add_deleted_keys(replies: &mut [Replies], ranges: &[DeletedRange]) {
-    let Some(Reply::Etcd { reply, .. }) = replies.first_mut().and_then(|replies| replies.0.first_mut()) else { return };
-    for range in ranges {
-        reply.results.get_mut(range.operation).into_iter().for_each(|result| result.changed += range.keys);
     }
 }
 

@@ -166,7 +166,7 @@ impl<'a> Applier<'a, '_> {
         held_bytes += deletion.as_ref().map_or(0, RangeDeletion::cost_bytes);
         if let Some(etcd) = &mut self.etcd {
             held_bytes += etcd.cost_bytes();
-            reply = etcd.finish(reply, changed.latest.get(before..).unwrap_or_default(), commit);
+            reply = etcd.finish(overlay, reply, changed.latest.get(before..).unwrap_or_default(), commit);
         }
         if self.reads {
             copies.add(bounds::rewrites(command), put_bytes);

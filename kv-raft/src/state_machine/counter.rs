@@ -66,7 +66,7 @@ pub(super) fn decide<'a, V: View>(
         Admission::Fresh => {}
         Admission::Repeated(Outcome::Counted(first)) => return settled(Reply::from(&*first), Vec::new(), None),
         Admission::Repeated(Outcome::Refused) => return settled(Reply::Aborted, Vec::new(), None),
-        Admission::Stale | Admission::Repeated(Outcome::Written(_) | Outcome::Added(_)) => {
+        Admission::Stale | Admission::Repeated(Outcome::Written(_) | Outcome::Added(_) | Outcome::Etcd(_)) => {
             return Ok(unchanged(Reply::SessionStale));
         }
         Admission::Full => return Ok(unchanged(Reply::SessionsFull)),

@@ -144,7 +144,7 @@ fn decide_write<'a, V: View>(view: &V, commit: Timestamp, command: &Command<'a>)
         return Ok(Decision { reply, edits: Vec::new() });
     }
     let was_refused = match command.session.map(|tag| view.sessions().admit(&tag)) {
-        Some(Admission::Stale | Admission::Repeated(Outcome::Counted(_))) => {
+        Some(Admission::Stale | Admission::Repeated(Outcome::Counted(_) | Outcome::Etcd(_))) => {
             return Ok(Decision { reply: Reply::SessionStale, edits: Vec::new() });
         }
         Some(Admission::Full) => return Ok(Decision { reply: Reply::SessionsFull, edits: Vec::new() }),

@@ -304,7 +304,9 @@ impl Model {
                 Edit::Settle { tag, outcome } => {
                     self.sessions.settle(&tag, outcome.clone());
                     let what = match outcome {
-                        Some(Outcome::Written(_) | Outcome::Counted(_) | Outcome::Added(_)) => "remember the reply to",
+                        Some(Outcome::Written(_) | Outcome::Counted(_) | Outcome::Added(_) | Outcome::Etcd(_)) => {
+                            "remember the reply to"
+                        }
                         Some(Outcome::Refused) => "remember the refusal of",
                         None => "note the use of",
                     };

@@ -92,6 +92,14 @@ impl From<&AddedReply> for Reply {
     }
 }
 
+/// The stored reply to an etcd call, which may be a refusal.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct EtcdReply {
+    pub(crate) commit: Timestamp,
+    /// The reply without keys and values (`etcd::retries`).
+    pub(crate) encoded: Bytes,
+}
+
 /// The stored outcome of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
@@ -103,6 +111,8 @@ pub(crate) enum Outcome {
     Counted(Arc<CounterReply>),
     /// Applied as a batch with adds.
     Added(Arc<AddedReply>),
+    /// Evaluated as an etcd call.
+    Etcd(Arc<EtcdReply>),
 }
 
 impl Outcome {
@@ -112,13 +122,18 @@ impl Outcome {
             Self::Written(reply) => Some(*reply),
             Self::Counted(reply) => Some(StoredReply { commit: reply.commit, deleted: 0, otherwise: false }),
             Self::Added(reply) => Some(reply.written),
+            Self::Etcd(reply) => Some(StoredReply { commit: reply.commit, deleted: ETCD, otherwise: false }),
             Self::Refused => None,
         }
     }
 
     /// Returns the number of replies that the outcome counts as.
     fn weight(&self) -> usize {
-        if let Self::Added(reply) = self { 1 + reply.sums.0.len() / REPLY_BYTES } else { 1 }
+        match self {
+            Self::Added(reply) => 1 + reply.sums.0.len() / REPLY_BYTES,
+            Self::Etcd(reply) => 2 + reply.encoded.len() / REPLY_BYTES,
+            Self::Written(_) | Self::Refused | Self::Counted(_) => 1,
+        }
     }
 
     /// Adds the sums that another shard has stored for its part of the same write.
@@ -364,8 +379,8 @@ struct SessionRow {
     outcomes: Vec<(u64, Option<ReplyRow>)>,
 }
 
-/// The results of increments and adds by sequence number. They follow the [`SessionRow`] only if there are any, so all
-/// other rows keep their format.
+/// The results of increments, adds and etcd calls by sequence number. They follow the [`SessionRow`] only if there are
+/// any, so all other rows keep their format.
 type CounterRows<Value> = Vec<(u64, Value)>;
 
 #[derive(Encode, Decode)]
@@ -380,6 +395,9 @@ const OTHERWISE: u32 = 1 << 31;
 
 /// Marks a reply whose entry in [`CounterRows`] holds [`Sums`].
 const ADDED: u32 = 1 << 30;
+
+/// Replaces the count of a reply whose entry in [`CounterRows`] holds an [`EtcdReply`]. No batch deletes that many keys.
+const ETCD: u32 = ADDED | 1 << 29;
 
 impl Session {
     fn new(floor: u64, last_use: SessionTime, outcomes: BTreeMap<u64, Outcome>) -> Self {
@@ -423,6 +441,7 @@ impl Session {
         let counters = self.outcomes.iter().filter_map(|(sequence, outcome)| match outcome {
             Outcome::Counted(reply) => Some((*sequence, reply.value.as_ref())),
             Outcome::Added(reply) => Some((*sequence, reply.sums.0.as_ref())),
+            Outcome::Etcd(reply) => Some((*sequence, reply.encoded.as_ref())),
             Outcome::Written(_) | Outcome::Refused => None,
         });
         let counters: CounterRows<&[u8]> = counters.collect();
@@ -452,7 +471,9 @@ impl Session {
         }
         for (sequence, value) in counters {
             let written = outcomes.get(&sequence).and_then(Outcome::written).ok_or_else(damaged)?;
-            let outcome = if written.deleted & ADDED == 0 {
+            let outcome = if written.deleted == ETCD {
+                Outcome::Etcd(Arc::new(EtcdReply { commit: written.commit, encoded: value.into() }))
+            } else if written.deleted & ADDED == 0 {
                 Outcome::Counted(Arc::new(CounterReply { commit: written.commit, value: value.into() }))
             } else {
                 let written = StoredReply { deleted: written.deleted & !ADDED, ..written };

@@ -115,7 +115,7 @@ fn known<V: View>(view: &V, tag: SessionTag, attempt: Option<Attempt>, now: Time
         Admission::Repeated(Outcome::Added(added)) => Some(Reply::from(&*added)),
         // The shard may have applied the expired attempt, forgotten it, and then refused a retry.
         Admission::Repeated(Outcome::Refused) => (!has_expired(attempt, now)).then_some(Reply::Aborted),
-        Admission::Stale | Admission::Repeated(Outcome::Counted(_)) => Some(Reply::SessionStale),
+        Admission::Stale | Admission::Repeated(Outcome::Counted(_) | Outcome::Etcd(_)) => Some(Reply::SessionStale),
         Admission::Full => Some(Reply::SessionsFull),
         Admission::Fresh => None,
     }

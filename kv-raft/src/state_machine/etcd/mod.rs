@@ -18,5 +18,7 @@ mod copies;
 mod numbering;
 mod lease_end;
 mod txn;
+mod retries;
 
+pub(super) use self::retries::stored_outcome;
 pub(super) use self::writer::{DecodedCall, EtcdWriter};

@@ -18,8 +18,8 @@ use typed_arena::Arena;
 
 use super::copies::{self, CopiedKeys};
 use super::txn::{Evaluator, KeyChange, RETURNED_BYTES, State, Visitor, Work};
-use super::{lease_end, numbering};
-use crate::command::{Command, EtcdOperation, Expiry, LEASED, Operation, Reply, Versioned};
+use super::{lease_end, numbering, retries};
+use crate::command::{Command, EtcdOperation, Expiry, LEASED, Operation, Reply, SessionTag, Versioned};
 use crate::data_engine::rows::{VersionHeader, damaged};
 use crate::data_engine::{
     CallError, ChunkWrites, DataError, DeletedRange, EtcdShard, LatestRow, Progress, RevisionChanges, Revisions,
@@ -27,6 +27,7 @@ use crate::data_engine::{
 };
 use crate::state_machine::decide::{Edit, View as _};
 use crate::state_machine::overlay::Overlay;
+use crate::state_machine::session::{Admission, Outcome};
 
 /// A chunk buffers replaced versions up to this size. Watchers read its later revisions from the journal.
 const BUFFERED_BYTES_MAX: usize = 4 << 20;
@@ -53,6 +54,10 @@ pub(crate) struct EtcdWriter<'a> {
     returnable_bytes: usize,
     /// The reply to the current command, if it is a call.
     reply: Option<CallReply>,
+    /// The session of the current command, if it is a call.
+    session: Option<SessionTag>,
+    /// The revision of the first reply, if the current command is a retry.
+    first_revision: Option<i64>,
     work: Work,
     /// The keys whose values the current command keeps. Its puts have empty values until they are numbered.
     unchanged_values: BTreeSet<Bytes>,
@@ -84,6 +89,8 @@ impl<'a> EtcdWriter<'a> {
             term: 0,
             returnable_bytes: 0,
             reply: None,
+            session: None,
+            first_revision: None,
             work: Work::default(),
             unchanged_values: BTreeSet::new(),
             copied: CopiedKeys::default(),
@@ -128,11 +135,24 @@ impl<'a> EtcdWriter<'a> {
                     revisions.raise(generation, commit);
                 }
                 let call = self.decode(encoded)?;
-                self.reply = Some(match self.call(&call, overlay, &mut operations) {
-                    Ok(reply) => reply,
-                    Err(CallError::Refused(refusal)) => CallReply { refusal: refusal.into(), ..CallReply::default() },
-                    Err(CallError::Data(error)) => return Err(error),
-                });
+                let reply = match command.session.map_or(Admission::Fresh, |tag| overlay.sessions().admit(&tag)) {
+                    Admission::Fresh => match self.call(&call, overlay, &mut operations) {
+                        Ok(reply) => reply,
+                        Err(CallError::Refused(why)) => CallReply { refusal: why.into(), ..CallReply::default() },
+                        Err(CallError::Data(error)) => return Err(error),
+                    },
+                    Admission::Repeated(Outcome::Etcd(first)) => {
+                        let reply = retries::repeated_reply(&first, &call)?;
+                        self.first_revision = Some(reply.revision);
+                        reply
+                    }
+                    // `decide` rejects the call for its session.
+                    Admission::Repeated(_) | Admission::Stale | Admission::Full => {
+                        return Ok(Some(Command { session: command.session, conditions: Vec::new(), operations }));
+                    }
+                };
+                self.reply = Some(reply);
+                self.session = command.session;
             }
             [Operation::Etcd(EtcdOperation::Release { revision, commit })] => revisions.release(revision, commit),
             [Operation::Etcd(EtcdOperation::Recovered)] => revisions.is_recovered = true,
@@ -321,8 +341,14 @@ impl<'a> EtcdWriter<'a> {
         self.work.cost_bytes()
     }
 
-    /// Records the rows of a command, and returns the reply to send instead of `reply`.
-    pub(crate) fn finish(&mut self, reply: Reply, rows: &[LatestRow], commit: Timestamp) -> Reply {
+    /// Records the rows of a command and the outcome of a call. Returns the reply to send instead of `reply`.
+    pub(crate) fn finish(
+        &mut self,
+        overlay: &mut Overlay<'a, '_>,
+        reply: Reply,
+        rows: &[LatestRow],
+        commit: Timestamp,
+    ) -> Reply {
         if !self.replaced.is_empty() {
             let all = rows.iter().filter(|row| !row.is_renewed()).map(|row| row.change(commit));
             let mut changes = Vec::with_capacity(self.replaced.len());
@@ -334,10 +360,17 @@ impl<'a> EtcdWriter<'a> {
         if is_applied {
             self.deleted_ranges.extend(ranges);
         }
-        match self.reply.take().filter(|_| is_applied) {
-            Some(own) => Reply::Etcd { commit, reply: Box::new(self.shard.complete(own, self.term)) },
-            None => reply,
+        let session = self.session.take();
+        let first_revision = self.first_revision.take();
+        let Some(own) = self.reply.take().filter(|_| is_applied) else { return reply };
+        let mut own = Box::new(self.shard.complete(own, self.term));
+        own.revision = first_revision.unwrap_or(own.revision);
+        let reply = Reply::Etcd { commit, reply: own };
+        if let Some(tag) = session {
+            let outcome = if first_revision.is_none() { retries::stored_outcome(&reply) } else { None };
+            overlay.sessions_mut().settle(&tag, outcome);
         }
+        reply
     }
 
     /// Returns the revisions for the change buffer, and the ranges of a large deletion.

@@ -3,6 +3,7 @@
 
 mod key_index;
 mod large_deletion;
+mod retries;
 
 use std::collections::BTreeMap;
 
