@@ -12,7 +12,7 @@
 #include <unistd.h>
 
 /* The numbers and the layout must match bad_disk.rs. */
-enum fault { NONE, SYNC_FAILS, SYNC_LIES, WRITE_FAILS, DISK_FULL, TORN, ROT, SHORT_READ, READ_FAILS, SLOW, DIES };
+enum fault { NONE, SYNC_FAILS, SYNC_LIES, WRITE_FAILS, DISK_FULL, TORN, ROT, SHORT_READ, READ_FAILS, SLOW, DIES, HANGS };
 
 struct control {
     uint32_t fault, skip, times, hits, delay_us;
@@ -76,6 +76,8 @@ static ssize_t fail(int code) {
 static int sync_instead(int fd, int *result) {
     uint32_t fault = armed();
     if (fault == DIES) dies(hit(fd));
+    if (fault == HANGS && hit(fd))
+        while (armed() == HANGS) usleep(10000);
     if (fault != SYNC_FAILS && fault != SYNC_LIES && fault != SLOW) return 0;
     if (!hit(fd)) return 0;
     if (fault == SLOW) return usleep(control->delay_us), 0;

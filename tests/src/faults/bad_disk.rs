@@ -43,6 +43,8 @@ pub enum Fault {
     Slow = 9,
     /// The process dies before a write, a sync or a rename.
     Dies = 10,
+    /// A sync waits until the library is disarmed.
+    Hangs = 11,
 }
 
 /// Selects the calls that suffer a fault.
@@ -98,6 +100,11 @@ impl BadDisk {
     /// Adds `delay` to every sync of every file.
     pub fn delay_syncs(&self, delay: Duration) -> Result<()> {
         self.arm_with_delay(Rule { fault: Fault::Slow, part: "", suffix: "", skip: 0, times: u32::MAX }, delay)
+    }
+
+    /// Makes every sync of every file wait for [`BadDisk::disarm`].
+    pub fn hang_syncs(&self) -> Result<()> {
+        self.arm(Rule { fault: Fault::Hangs, part: "", suffix: "", skip: 0, times: u32::MAX })
     }
 
     /// Adds `delay` to every sync of an SST file, which slows flushes and compactions but not the Raft log.

@@ -88,14 +88,15 @@ async fn serve(stream: TcpStream, from: SocketAddr, node: Node) {
     let Ok(party) = node.owners.of(from, to).await else { return };
     let rules = node.rules.watch();
     let disruptions = rules.borrow().disruptions(party, node.number);
-    let towards =
-        Direction { rules: rules.clone(), traffic: node.traffic.clone(), from: party, to: Party::Node(node.number) };
+    let acceptor = Party::Node(node.number);
+    let traffic = node.traffic.clone();
+    let towards = Direction { rules: rules.clone(), traffic, from: party, to: acceptor, opener: party, acceptor };
     let back = Direction { from: towards.to, to: party, ..towards.clone() };
     let forward = async {
         if towards.rule().refused {
             return;
         }
-        towards.clone().unblocked().await;
+        towards.unblocked().await;
         let Ok(Ok(target)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(&node.target)).await else { return };
         let _ = stream.set_nodelay(true);
         let _ = target.set_nodelay(true);
@@ -129,6 +130,9 @@ struct Direction {
     traffic: Traffic,
     from: Party,
     to: Party,
+    /// The ends of the connection, which are the same for both of its directions.
+    opener: Party,
+    acceptor: Party,
 }
 
 impl Direction {
@@ -136,11 +140,15 @@ impl Direction {
         self.rules.borrow().rule(self.from, self.to)
     }
 
+    fn is_blocked(&self, table: &Table) -> bool {
+        table.rule(self.from, self.to).blocked || table.rule(self.opener, self.acceptor).dropped
+    }
+
     /// Waits until this direction is not blocked.
-    async fn unblocked(mut self) {
-        let (from, to) = (self.from, self.to);
+    async fn unblocked(&self) {
+        let mut rules = self.rules.clone();
         // The rules outlive the proxy; without them nothing is blocked.
-        let _ = self.rules.wait_for(|table| !table.rule(from, to).blocked).await;
+        let _ = rules.wait_for(|table| !self.is_blocked(table)).await;
     }
 
     /// The arrival time of a chunk that is sent now, from the link's delay and jitter alone.
@@ -161,8 +169,9 @@ impl Direction {
             let duration = Duration::from_secs_f64(bytes as f64 / link_rate as f64);
             sleep_until(self.traffic.reserve(self.from, self.to, duration)).await;
         }
-        if self.rule().blocked {
-            self.clone().unblocked().await;
+        let is_blocked = self.is_blocked(&self.rules.borrow());
+        if is_blocked {
+            self.unblocked().await;
         }
     }
 }

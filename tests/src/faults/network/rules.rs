@@ -23,6 +23,9 @@ pub enum Party {
 pub struct Rule {
     /// No data is delivered.
     pub blocked: bool,
+    /// The connections that the sender opens carry no data in either direction, as behind a stateful firewall. Those
+    /// that the receiver opens are unaffected.
+    pub dropped: bool,
     /// New connections are closed immediately.
     pub refused: bool,
     /// The minimum delay of all data.
@@ -78,6 +81,12 @@ impl Rule {
         Self { blocked: true, ..Self::default() }
     }
 
+    /// A rule that silences the connections that the sender opens.
+    #[must_use]
+    pub fn dropped() -> Self {
+        Self { dropped: true, ..Self::default() }
+    }
+
     /// A rule that closes new connections.
     #[must_use]
     pub fn refused() -> Self {
@@ -91,6 +100,7 @@ impl Rule {
         };
         Self {
             blocked: self.blocked || other.blocked,
+            dropped: self.dropped || other.dropped,
             refused: self.refused || other.refused,
             delay: self.delay.max(other.delay),
             jitter: self.jitter.max(other.jitter),
@@ -98,6 +108,18 @@ impl Rule {
             link_bytes_per_second: slower(self.link_bytes_per_second, other.link_bytes_per_second),
         }
     }
+}
+
+/// Returns the links on which a rule applies to the traffic from all other nodes to node `number`.
+#[must_use]
+pub fn inbound(number: usize, nodes: usize, rule: Rule) -> Vec<Link> {
+    (1..=nodes).filter(|other| *other != number).map(|other| (Party::Node(other), Party::Node(number), rule)).collect()
+}
+
+/// Like [`inbound`], for the traffic from node `number` to all other nodes.
+#[must_use]
+pub fn outbound(number: usize, nodes: usize, rule: Rule) -> Vec<Link> {
+    inbound(number, nodes, rule).into_iter().map(|(other, node, rule)| (node, other, rule)).collect()
 }
 
 /// The rules of a network; clones share them.
