@@ -40,6 +40,7 @@ pub mod levels;
 pub mod schedules;
 pub mod staging;
 mod expiry;
+mod fitness;
 mod keyspace_identity;
 mod operation;
 mod reply;

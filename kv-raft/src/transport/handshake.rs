@@ -19,6 +19,7 @@ use kv_proto::levels::FIRST;
 use kv_proto::pb::raft::v1::{Hello, Refusal};
 use parking_lot::Mutex;
 
+use super::fitness::FitnessReport;
 use super::peers::PeerStreamGuard;
 use super::starts::check_starts;
 use super::{Inner, TRANSPORT_FORMAT, Transport};
@@ -118,6 +119,7 @@ impl Inner {
     pub(super) fn hello(&self, to: NodeId, echo_us: u64) -> Hello {
         let reading = self.clock.read();
         let [write_rate, bulk_write_rate] = self.peers.own_rates().to_wire();
+        let FitnessReport { unfitness, probation_ms } = self.fitness.own();
         Hello {
             cluster_id: self.config.cluster_id.clone(),
             from_node_id: self.config.node.0,
@@ -131,6 +133,8 @@ impl Inner {
             sync_ms: millis(self.own_sync_time()),
             write_rate,
             bulk_write_rate,
+            unfitness,
+            probation_ms,
             position: self.starts.position(),
             sent_us: self.peers.now_us(),
             echo_us,

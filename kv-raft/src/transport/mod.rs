@@ -31,6 +31,8 @@ pub mod compression;
 
 mod handshake;
 
+mod fitness;
+
 mod registry;
 
 mod peers;
@@ -63,6 +65,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use self::congestion::ArrivalProgress;
+pub use self::fitness::{Fitness, FitnessByNode, FitnessReport};
 pub use self::handshake::Refused;
 pub(crate) use self::link::CallError;
 pub(crate) use self::messages::{
@@ -79,6 +82,7 @@ pub use self::service::Service;
 pub use self::snapshot::{RECEIVED_AT_ONCE as SNAPSHOTS_RECEIVED_AT_ONCE, SENT_AT_ONCE as SNAPSHOTS_SENT_AT_ONCE};
 pub use self::starts::{GIVEN_UP, KnownStarts, StartStore};
 
+use self::fitness::FitnessState;
 use self::handshake::RecentRefusals;
 use self::link::Link;
 use self::peers::Peers;
@@ -160,6 +164,7 @@ pub(crate) struct Inner {
     clock: Clock,
     metrics: Arc<RaftMetrics>,
     peers: Peers,
+    fitness: FitnessState,
     starts: Starts,
     refused: RecentRefusals,
     /// Requests that the peers' starts be persisted immediately.
@@ -200,6 +205,7 @@ impl Transport {
             clock,
             metrics,
             peers: Peers::new(),
+            fitness: FitnessState::default(),
             refused: RecentRefusals::default(),
             keep_now: Notify::new(),
             outcast: Failure::default(),

@@ -10,7 +10,7 @@ use kv_memory::{Account, Class};
 use kv_node_base::log;
 use kv_node_base::time::now_ms;
 use kv_node_state::node::{NodeShared, disk, disk_usage, status};
-use kv_proto::pb::admin::v1::{Catalog, ConsumerStatus};
+use kv_proto::pb::admin::v1::{Catalog, ConsumerStatus, UnfitCause};
 use kv_raft::types::{ReplicaState, Role};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -39,6 +39,7 @@ fn write(text: &mut String, counted: &Registry, node: Option<&NodeShared>) -> fm
     if let Some(node) = node {
         let mut now = Registry::default();
         of_node(&mut now, node);
+        of_fitness(&mut now, node);
         of_memory(&mut now, node.admission.memory());
         of_caches(&mut now, node);
         of_compactions(&mut now, node);
@@ -88,6 +89,15 @@ fn of_node(now: &mut Registry, node: &NodeShared) {
     if let Ok(space) = disk::node_space(node) {
         gauge(now, "kv_disk_free_bytes", "Free space on the file system of the data directory", space.free);
         gauge(now, "kv_disk_total_bytes", "Size of the file system of the data directory", space.total);
+    }
+}
+
+fn of_fitness(now: &mut Registry, node: &NodeShared) {
+    let unfit = Family::<[(&str, &str); 1], Gauge>::default();
+    now.register("kv_unfit", "1 while the node is unfit to lead, by cause", unfit.clone());
+    let current = node.host.context().transport().fitness(node.node()).cause;
+    for cause in UnfitCause::ALL {
+        unfit.get_or_create(&[("cause", cause.label())]).set((current == Some(cause)).into());
     }
 }
 

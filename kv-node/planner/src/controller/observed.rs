@@ -11,7 +11,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use kv_proto::levels::FIRST;
-use kv_proto::pb::admin::v1::{NodeStatus, ReplicaStatus};
+use kv_proto::pb::admin::v1::{NodeStatus, ReplicaStatus, UnfitCause, Unfitness};
 use kv_raft::types::is_backlogged;
 
 use super::downtime::Downtimes;
@@ -107,8 +107,13 @@ pub struct Observed {
     pub now_ms: u64,
     /// Nodes that responded.
     pub alive: BTreeSet<u64>,
-    /// Nodes that responded, or that a responding node has just heard from.
+    /// Nodes that responded, or that a responding node has just heard from, unless they are out of service. The others
+    /// accumulate downtime.
     pub heard: BTreeSet<u64>,
+    /// Nodes that run, but are unfit now. They may be missing from `alive`.
+    pub unfit: BTreeMap<u64, UnfitCause>,
+    /// Nodes that have recovered, and must stay fit for longer before they receive leaders or replicas.
+    pub on_probation: BTreeSet<u64>,
     /// Nodes that are or recently were unreachable.
     pub silent: Downtimes,
     /// Responding nodes whose disk is nearly full.
@@ -168,6 +173,11 @@ impl Observed {
             observed.heard.insert(*node);
             let heard = status.peers.iter().filter(|peer| peer.last_heard_ms <= HEARD_WITHIN_MS);
             observed.heard.extend(heard.map(|peer| peer.node_id));
+            observed.add_fitness(*node, status.unfitness, status.probation_ms);
+            // A node's own status is newer than its heartbeats.
+            for peer in status.peers.iter().filter(|peer| !answers.contains_key(&peer.node_id)) {
+                observed.add_fitness(peer.node_id, peer.unfitness, peer.probation_ms);
+            }
             if status.read_only {
                 observed.full.insert(*node);
             }
@@ -192,7 +202,22 @@ impl Observed {
                 observed.add(*node, replica);
             }
         }
+        observed.heard.retain(|node| observed.unfit.get(node).is_none_or(|cause| !cause.is_out_of_service()));
         observed
+    }
+
+    fn add_fitness(&mut self, node: u64, unfitness: Option<Unfitness>, probation_ms: u64) {
+        if let Some(unfitness) = unfitness {
+            self.unfit.insert(node, unfitness.cause());
+        } else if probation_ms > 0 {
+            self.on_probation.insert(node);
+        }
+    }
+
+    /// Whether a node is neither unfit nor on probation, and so may receive leaders and replicas.
+    #[must_use]
+    pub fn is_fit(&self, node: u64) -> bool {
+        !self.unfit.contains_key(&node) && !self.on_probation.contains(&node)
     }
 
     fn add(&mut self, node: u64, replica: &ReplicaStatus) {
@@ -274,7 +299,7 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
-    use kv_proto::pb::admin::v1::{ReplicaLag, ReplicaLoad};
+    use kv_proto::pb::admin::v1::{PeerStatus, ReplicaLag, ReplicaLoad};
 
     use super::*;
 
@@ -318,6 +343,23 @@ mod tests {
         assert!(caught_up(1 << 20, 0.0));
         assert!(!caught_up(50 << 20, 0.0));
         assert!(caught_up(50 << 20, 100e6), "that is half a second of this shard's traffic");
+    }
+
+    #[test]
+    fn an_unfit_node_accumulates_downtime_unless_its_disk_is_merely_slow() {
+        let unfit = |cause: UnfitCause| Some(Unfitness { cause: cause.into(), ..Unfitness::default() });
+        let peer = |node_id, cause| PeerStatus { node_id, unfitness: unfit(cause), ..PeerStatus::default() };
+        let peers = vec![peer(4, UnfitCause::HungDisk), peer(5, UnfitCause::NoInboundLinks)];
+        let statuses = [
+            NodeStatus { peers, ..NodeStatus::default() },
+            NodeStatus { unfitness: unfit(UnfitCause::HungDisk), ..NodeStatus::default() },
+            NodeStatus { unfitness: unfit(UnfitCause::SlowDisk), ..NodeStatus::default() },
+            NodeStatus { probation_ms: 1, ..NodeStatus::default() },
+        ];
+        let observed = Observed::new(0, &(1..).zip(statuses).collect());
+        assert_eq!(observed.heard, BTreeSet::from([1, 3, 4]));
+        assert_eq!([1, 2, 3, 4, 5].map(|node| observed.is_fit(node)), [true, false, false, false, false]);
+        assert_eq!(observed.on_probation, BTreeSet::from([4]));
     }
 
     fn believed(answers: impl IntoIterator<Item = (u64, NodeStatus)>) -> Option<u64> {

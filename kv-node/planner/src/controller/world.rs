@@ -173,6 +173,8 @@ impl World {
             now_ms: 5 + self.costs.seconds * 1000,
             may_lead: alive.clone(),
             heard: BTreeSet::new(),
+            unfit: BTreeMap::new(),
+            on_probation: BTreeSet::new(),
             silent,
             full: self.full.clone(),
             room: self.room.clone(),

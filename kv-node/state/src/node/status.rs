@@ -18,7 +18,7 @@ use kv_proto::pb::raft::v1::{FetchStatusRequest, FetchStatusResponse};
 use kv_proto::phrases::REWRITE_JOB;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::{Listing, Replica};
-use kv_raft::transport::{PeerState, Refused};
+use kv_raft::transport::{FitnessReport, PeerState, Refused};
 
 use super::disk::node_space;
 use super::resources::node_resources;
@@ -44,12 +44,16 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
     let process = Process::read();
     let (disk_total_bytes, disk_free_bytes) = node_space(shared).map_or((0, 0), |space| (space.total, space.free));
     let may_not_lead = shared.host.may_not_lead();
+    let transport = shared.host.context().transport();
+    let FitnessReport { unfitness, probation_ms } = transport.fitness_report(shared.node());
     NodeStatus {
         node_id: shared.node().0,
         version: version::current().to_owned(),
         uptime_seconds: shared.started.elapsed().as_secs(),
         unclean_restarts_ms: shared.unclean_restarts_ms.clone(),
         is_restored,
+        unfitness,
+        probation_ms,
         container: shared.config.container.clone(),
         resident_bytes: process.resident_bytes,
         processor_seconds: process.cpu_seconds(),
@@ -65,7 +69,10 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         may_lead: may_not_lead.is_none(),
         may_not_lead_reason: may_not_lead.unwrap_or_default(),
         catalog_version: view.version(),
-        peers: peers.iter().map(|peer| peer_status(peer, &shared.config)).collect(),
+        peers: peers
+            .iter()
+            .map(|peer| peer_status(peer, transport.fitness_report(peer.node), &shared.config))
+            .collect(),
         replicas: if asked.brief {
             Vec::new()
         } else {
@@ -74,7 +81,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         pid: u64::from(std::process::id()),
         data_dir: shared.config.data_dir.display().to_string(),
         disk_free_min_bytes: shared.disk_free_min(),
-        refused: shared.host.context().transport().refused().into_iter().map(refused).collect(),
+        refused: transport.refused().into_iter().map(refused).collect(),
         known_feature_level: shared.config.known_feature_level,
         noted_feature_level: shared.host.context().data().noted_level(),
         encryption: super::rewrites::reencryption::status(shared),
@@ -83,7 +90,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         certificate_expires_ms: shared.keyring.expires_ms(),
         key_files_problem: shared.keyring.problem(),
         is_open: !shared.config.listen.ip().is_loopback() && !view.access().is_required(),
-        given_up_node_ids: shared.host.context().transport().given_up().into_iter().map(|node| node.0).collect(),
+        given_up_node_ids: transport.given_up().into_iter().map(|node| node.0).collect(),
         cores: std::thread::available_parallelism().map_or(0, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX)),
         consumers: if asked.brief || asked.without_sizes { Vec::new() } else { shared.consumers.lock().clone() },
         unmonitored_consumer_keyspaces: if asked.brief || asked.without_sizes {
@@ -175,7 +182,7 @@ fn furthest_clock(peers: &[PeerState]) -> i64 {
     offsets.max_by_key(|offset| offset.unsigned_abs()).unwrap_or(0)
 }
 
-fn peer_status(peer: &PeerState, config: &Config) -> PeerStatus {
+fn peer_status(peer: &PeerState, fitness: FitnessReport, config: &Config) -> PeerStatus {
     let heard = peer.last_heard.map_or(u64::MAX, |heard| u64::try_from(heard.as_millis()).unwrap_or(u64::MAX));
     PeerStatus {
         node_id: peer.node.0,
@@ -183,6 +190,8 @@ fn peer_status(peer: &PeerState, config: &Config) -> PeerStatus {
         last_heard_ms: heard,
         round_trip_us: peer.round_trip.map_or(0, |way| u64::try_from(way.as_micros()).unwrap_or(u64::MAX)),
         too_far: peer.round_trip.and_then(|way| too_far(config, way)).unwrap_or_default(),
+        unfitness: fitness.unfitness,
+        probation_ms: fitness.probation_ms,
     }
 }
 

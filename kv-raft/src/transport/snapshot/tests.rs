@@ -186,6 +186,7 @@ impl Node {
         let inner = Arc::new(Inner {
             level: std::sync::atomic::AtomicU32::new(kv_proto::levels::FIRST),
             sync_time: std::sync::OnceLock::new(),
+            fitness: crate::transport::fitness::FitnessState::default(),
             snapshots: Transfers { resume_within, keep_for, ..Transfers::new(&timing) },
             config: TransportConfig {
                 compression: kv_net::compression::Compression::Auto,
