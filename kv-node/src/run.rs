@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use futures::future::LocalBoxFuture;
 use kv_net::listen::{BindError, share};
-use kv_node_admin::{backups, consumers, services, webhook};
+use kv_node_admin::{backups, consumers, services, standbys, webhook};
 use kv_node_base::config::Config;
 use kv_node_base::open_files::OpenFiles;
 use kv_node_base::panics::supervise;
@@ -246,6 +246,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     status.started(Arc::clone(&shared), &grpc);
     monitors::spawn(&node, keyring, &watchers, &serving, &cancel);
     watchers.spawn_boxed(supervise("consumer monitor", Arc::clone(&shared), serving.clone(), consumers::follow));
+    watchers.spawn_boxed(supervise("standby monitor", Arc::clone(&shared), serving.clone(), standbys::follow));
     watchers.spawn_boxed(supervise("alert webhook", shared, serving.clone(), webhook::follow));
     watchers.spawn_boxed(backups::follow(Arc::clone(node.shared()), serving.clone()));
     tracing::info!(listen = %config.listen, http = %config.http_listen, "serving");

@@ -9,6 +9,8 @@
 use bytes::Bytes;
 use prost::Message;
 
+use crate::timestamp::Timestamp;
+
 /// The bookmark's key, which is reserved while the keyspace is a standby.
 pub const KEY: &[u8] = b"replicate:state";
 
@@ -65,6 +67,18 @@ pub struct StoredState {
     // Tag 15 is taken by `ROLLBACK_SUFFIX`.
 }
 
+/// The encoding of [`StoredState::place`].
+#[doc(hidden)] // Public for kv-mirror.
+#[derive(Clone, PartialEq, Message)]
+pub struct StoredCheckpoint {
+    /// The copy has every change that was committed up to this timestamp.
+    #[prost(uint64, tag = "1")]
+    pub reached: u64,
+    /// A watch position before every change that the copy lacks.
+    #[prost(bytes = "vec", tag = "2")]
+    pub position: Vec<u8>,
+}
+
 /// The length and validity of a standby's undo log, which leads back to [`StoredState::whole`].
 #[doc(hidden)] // Public for kv-mirror.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -83,6 +97,14 @@ pub struct UndoLog {
 impl UndoLog {
     /// The value with the longest encoding.
     pub const LARGEST: Self = Self { segments: u32::MAX, bytes: u64::MAX, is_complete: true };
+}
+
+/// Returns the timestamp up to which a bookmark's standby has all changes; `None` if it has none under this link.
+#[must_use]
+pub fn reached(value: &[u8], link: u64) -> Option<Timestamp> {
+    let state = StoredState::decode(value.strip_prefix(MAGIC)?).ok().filter(|state| state.link == link)?;
+    let reached = StoredCheckpoint::decode(state.place.as_slice()).ok()?.reached;
+    (reached > 0).then_some(Timestamp(reached))
 }
 
 /// Whether a standby reserves this key for its bookmark or undo log.

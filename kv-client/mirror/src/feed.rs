@@ -12,7 +12,8 @@ use bytes::Bytes;
 use kv_client::latest::changefeed::{BARRIER_LIFETIME_MIN, ChangeFeed, Resolved};
 use kv_client::latest::data::{KeyChange, WatchStarted};
 use kv_client::{Keyspace, Result, TakeSnapshot, Timestamp, WatchPosition};
-use prost::Message;
+use kv_proto::bookmark::StoredCheckpoint;
+use prost::Message as _;
 use tokio::time::Instant;
 
 /// How often the feed checks whether a window is complete.
@@ -38,14 +39,6 @@ pub struct Checkpoint {
 
 #[doc(hidden)]
 pub use self::Checkpoint as Place;
-
-#[derive(Clone, PartialEq, Message)]
-struct StoredCheckpoint {
-    #[prost(uint64, tag = "1")]
-    reached: u64,
-    #[prost(bytes = "vec", tag = "2")]
-    position: Vec<u8>,
-}
 
 impl Checkpoint {
     /// Returns a checkpoint before every change that a snapshot taken afterwards would lack.

@@ -16,7 +16,6 @@ use kv_client::latest::as_maintenance;
 use kv_client::{Client, ConsumerBacklog, ConsumerCheckpoints, ConsumerRequest};
 use kv_node_base::log;
 use kv_node_base::time::now_ms;
-use kv_node_state::connections::limits::NODE_AGENT;
 use kv_node_state::node::NodeShared;
 use kv_proto::pb::admin::v1::ConsumerStatus;
 use tokio::sync::watch;
@@ -24,6 +23,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::search::Group;
+use crate::own_client;
 
 /// The pause between two rounds, each of which reads the checkpoints of all groups.
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);
@@ -56,12 +56,10 @@ async fn check_groups(shared: &NodeShared, mut groups: watch::Receiver<BTreeSet<
     if groups.changed().await.is_err() {
         return;
     }
-    let builder = Client::builder().endpoints([shared.config.advertise.clone()]).user_agent(NODE_AGENT);
-    let client: &Client =
-        match builder.cluster_id(shared.cluster_id()).tls(shared.keyring.connector().clone()).build_lazy() {
-            Ok(built) => client.insert(built),
-            Err(error) => return log::warn!(%error, "cannot create the client that monitors consumer groups"),
-        };
+    let client: &Client = match own_client::create(shared) {
+        Ok(built) => client.insert(built),
+        Err(error) => return log::warn!(%error, "cannot create the client that monitors consumer groups"),
+    };
     let mut monitors = BTreeMap::<Group, Monitor>::new();
     loop {
         let current = groups.borrow_and_update().clone();

@@ -1,4 +1,4 @@
-//! A node's administrative services, scheduled backups, consumer monitor and alert webhook.
+//! A node's administrative services, scheduled backups, monitors of consumer groups and standbys, and alert webhook.
 //!
 //! May use: kv-node-state and the layers below it, but not kv-node-serving. The local build does not optimise this
 //! crate, so work for each request, heartbeat or stored byte belongs in another one.
@@ -12,3 +12,7 @@ pub mod backups;
 pub mod webhook;
 #[cfg(not(feature = "sim"))]
 pub mod consumers;
+#[cfg(not(feature = "sim"))]
+pub mod standbys;
+#[cfg(not(feature = "sim"))]
+mod own_client;

@@ -10,7 +10,7 @@ use kv_memory::{Account, Class};
 use kv_node_base::log;
 use kv_node_base::time::now_ms;
 use kv_node_state::node::{NodeShared, disk, disk_usage, status};
-use kv_proto::pb::admin::v1::{Catalog, ConsumerStatus, UnfitCause};
+use kv_proto::pb::admin::v1::{Catalog, ConsumerStatus, StandbyStatus, UnfitCause};
 use kv_raft::types::{ReplicaState, Role};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -54,6 +54,7 @@ fn write(text: &mut String, counted: &Registry, node: Option<&NodeShared>) -> fm
         of_replicas(&mut now, &states);
         of_loads(&mut now, &states);
         of_consumers(&mut now, &node.consumers.lock());
+        of_standbys(&mut now, &node.standbys.lock());
         of_backups(&mut now, node.view.load().catalog());
         encode_registry(text, &now)?;
     }
@@ -269,6 +270,16 @@ fn of_consumers(now: &mut Registry, groups: &[ConsumerStatus]) {
         members.get_or_create(&labels).set(group.members.into());
         lag.get_or_create(&labels).set(signed(group.lag_ms.unwrap_or(0) / 1000));
         lost.get_or_create(&labels).set(group.is_lost.into());
+    }
+}
+
+/// Exports the standby keyspaces that this node monitors.
+fn of_standbys(now: &mut Registry, standbys: &[StandbyStatus]) {
+    let lag = Family::<[(&'static str, String); 1], Gauge>::default();
+    let help = "Age of the time up to which a standby keyspace has all changes of its primary";
+    now.register("kv_standby_lag_seconds", help, lag.clone());
+    for standby in standbys {
+        lag.get_or_create(&[("keyspace", standby.keyspace.clone())]).set(signed(standby.lag_ms / 1000));
     }
 }
 

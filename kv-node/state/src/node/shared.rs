@@ -22,7 +22,7 @@ use kv_node_planner::edits::keyspaces::default_replicas;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::access::v1::Tenant;
-use kv_proto::pb::admin::v1::{ConsumerStatus, DiskForecast, DiskLevel};
+use kv_proto::pb::admin::v1::{ConsumerStatus, DiskForecast, DiskLevel, StandbyStatus};
 use kv_proto::pb::raft::v1::FetchCatalogRequest;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
@@ -123,6 +123,8 @@ pub struct NodeShared {
     pub consumers: Mutex<Vec<ConsumerStatus>>,
     /// Some of the keyspaces with groups that the monitor omits.
     pub unmonitored_consumer_keyspaces: Mutex<Vec<String>>,
+    /// The standby keyspaces that this node monitors.
+    pub standbys: Mutex<Vec<StandbyStatus>>,
     /// The prediction of when the disk will be full.
     pub forecast: Mutex<Option<DiskForecast>>,
     /// The nodes that are short of disk space, which may include this one.

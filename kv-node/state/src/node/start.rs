@@ -233,6 +233,7 @@ impl Node {
             activity: Activity::new(&config),
             consumers: parking_lot::Mutex::default(),
             unmonitored_consumer_keyspaces: parking_lot::Mutex::default(),
+            standbys: parking_lot::Mutex::default(),
             forecast: parking_lot::Mutex::default(),
             full_disks: Default::default(),
             directory: directory.path().clone(),

@@ -98,6 +98,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         } else {
             shared.unmonitored_consumer_keyspaces.lock().clone()
         },
+        standbys: if asked.brief || asked.without_sizes { Vec::new() } else { shared.standbys.lock().clone() },
         etcd_watches: (!asked.brief)
             .then(|| EtcdWatches { counts: shared.etcd_watches.lock().clone().into_iter().collect() }),
         cores_used: shared.host.context().cores_used(),
