@@ -6,7 +6,10 @@
 //!
 //! Invariants: requests touch no state that replicas share; keys are copied only while the replica is busy.
 //!
-//! Not here: rebalancing and splitting by load (kv-node, `cluster::controller`); node totals (`metrics`).
+//! Not here: choosing a split key from the sample (`split_point`); rebalancing and splitting by load (kv-node,
+//! `cluster::controller`); node totals (`metrics`).
+
+mod split_point;
 
 use std::iter::zip;
 use std::sync::Arc;
@@ -17,6 +20,8 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use parking_lot::Mutex;
 
+use self::split_point::KeyAccess;
+pub use self::split_point::{NoSplitPoint, SplitRules};
 use super::Replica;
 use crate::command::{Command, EncodedCommand};
 use crate::data_engine::accesses;
@@ -55,8 +60,8 @@ const TEN_MINUTES: Duration = Duration::from_secs(600);
 /// An idle replica's load is reset once its ten-minute average is below this many cores.
 const FORGOTTEN_CORES: f64 = 1e-4;
 
-/// Keys are sampled above this load. Below it, a shard is not worth splitting for load.
-const BUSY_CORES: f64 = 0.25;
+/// Keys are sampled above this load. Below it, a shard is not worth splitting for load, even on a small node.
+const BUSY_CORES: f64 = 0.02;
 
 /// One in this many keys is offered to the sample. A busy shard accesses tens of thousands per second.
 const SAMPLE_EVERY: u64 = 64;
@@ -225,15 +230,15 @@ impl Load {
         Some(*self.recent.lock()).filter(|load| *load != ReplicaLoad::default())
     }
 
-    /// Counts `keys` accesses and samples some of them. `key` returns a key by its index.
-    fn touch(&self, keys: usize, key: impl Fn(usize) -> Option<Bytes>) {
+    /// Counts `keys` accesses and samples some of them. `access` returns one by its index.
+    fn touch(&self, keys: usize, access: impl Fn(usize) -> Option<KeyAccess>) {
         if !self.is_busy.load(Ordering::Relaxed) {
             return;
         }
         let before = self.touched.fetch_add(wide(keys), Ordering::Relaxed);
         let first = usize::try_from(before.next_multiple_of(SAMPLE_EVERY) - before).unwrap_or(usize::MAX);
         for position in (first..keys).step_by(SAMPLE_EVERY as usize) {
-            self.sample.lock().offer(rand::random(), || key(position));
+            self.sample.lock().offer(rand::random(), || access(position));
         }
     }
 }
@@ -241,14 +246,14 @@ impl Load {
 /// A reservoir sample of recently accessed keys.
 #[derive(Default)]
 struct Sample {
-    keys: Vec<Bytes>,
+    keys: Vec<KeyAccess>,
     /// The number of keys offered, decayed over time.
     offered: f64,
 }
 
 impl Sample {
     /// Offers a key, given a random number between 0 and 1 (Vitter's algorithm R).
-    fn offer(&mut self, drawn: f64, key: impl FnOnce() -> Option<Bytes>) {
+    fn offer(&mut self, drawn: f64, key: impl FnOnce() -> Option<KeyAccess>) {
         self.offered += 1.0;
         let slot = if self.keys.len() < SAMPLES { self.keys.len() } else { (drawn * self.offered) as usize };
         if slot >= SAMPLES {
@@ -281,29 +286,16 @@ fn busiest(keys: &[Bytes]) -> Vec<(Bytes, f64)> {
     found.into_iter().take(BUSIEST).map(|(key, count)| (key.clone(), count as f64 / keys.len() as f64)).collect()
 }
 
-/// Returns the key that divides a sorted sample most evenly, or `None` if one key makes up half of it.
-fn middle(keys: &[Bytes]) -> Option<Bytes> {
-    if keys.len() < SAMPLES_MIN || counted(keys).any(|(_, count)| count * 2 >= keys.len()) {
-        return None;
-    }
-    let mut before = 0;
-    let begins = counted(keys).map(|(key, count)| {
-        before += count;
-        (key, before - count)
-    });
-    let (key, _) = begins.skip(1).min_by_key(|(_, before)| (before * 2).abs_diff(keys.len()))?;
-    Some(key.clone())
-}
-
-/// Returns the key at `position` among all keys that `commands` read and write.
-fn key_of(commands: &[EncodedCommand], mut position: usize) -> Option<Bytes> {
+/// Returns the access at `position` among all keys that `commands` read and write.
+fn access_at(commands: &[EncodedCommand], mut position: usize) -> Option<KeyAccess> {
     for command in commands {
         if let Some(rest) = position.checked_sub(command.keys()) {
             position = rest;
             continue;
         }
         let command = Command::decode(command.as_bytes()).ok()?;
-        return accesses(&command).nth(position).map(|(key, _)| Bytes::copy_from_slice(key));
+        let (key, _) = accesses(&command).nth(position)?;
+        return Some(KeyAccess::among(key, accesses(&command).map(|(key, _)| key)));
     }
     None
 }
@@ -324,25 +316,23 @@ impl Replica {
     /// busy and some keys stand out.
     #[must_use]
     pub fn busiest_keys(&self) -> Vec<(Bytes, f64)> {
-        busiest(&self.sampled())
+        busiest(&self.sampled().into_iter().map(|access| access.key).collect::<Vec<_>>())
     }
 
-    /// Returns an encoded key with about half of the accesses on each side. Returns `None` if one key gets half of
-    /// them, or the replica is not busy.
-    #[must_use]
-    pub fn middle_by_load(&self) -> Option<Bytes> {
-        middle(&self.sampled())
+    /// Returns an encoded key with about half of the accesses on each side, if a split there would spread the load.
+    pub fn middle_by_load(&self, rules: SplitRules) -> Result<Bytes, NoSplitPoint> {
+        split_point::choose(&self.sampled(), rules)
     }
 
-    /// Returns the sampled keys, sorted.
-    fn sampled(&self) -> Vec<Bytes> {
+    /// Returns the sampled accesses, sorted by key.
+    fn sampled(&self) -> Vec<KeyAccess> {
         let mut keys = self.load.sample.lock().keys.clone();
         if keys.is_empty() {
             return keys;
         }
         // Drop the keys that a split has moved to another shard.
         let Ok(view) = self.view() else { return Vec::new() };
-        keys.retain(|key| view.range().contains(key));
+        keys.retain(|access| view.range().contains(&access.key));
         keys.sort_unstable();
         keys
     }
@@ -351,7 +341,10 @@ impl Replica {
     pub fn count_read(&self, keys: &[Bytes], found: usize, bytes: usize) {
         let touched = keys.len().max(found);
         self.load.counts.add(Work::read(touched, bytes));
-        self.load.touch(touched, |position| keys.get(position.checked_rem(keys.len())?).cloned());
+        self.load.touch(touched, |position| {
+            let key = keys.get(position.checked_rem(keys.len())?)?;
+            Some(KeyAccess::among(key, keys.iter().map(|key| &key[..])))
+        });
     }
 
     /// Counts the commands of an entry that was applied here as leader.
@@ -361,7 +354,7 @@ impl Replica {
         let keys = commands.iter().map(EncodedCommand::keys).sum();
         let bytes = commands.iter().map(EncodedCommand::bytes).sum();
         self.load.counts.add(Work::led(commands.len(), keys, bytes));
-        self.load.touch(keys, |position| key_of(commands, position));
+        self.load.touch(keys, |position| access_at(commands, position));
     }
 
     /// Counts entries that a leader sent.
@@ -430,21 +423,15 @@ mod tests {
         assert!(Work::followed(1, 160).nanos < Work::led(1, 1, 160).nanos);
     }
 
+    fn alone(key: &str) -> KeyAccess {
+        KeyAccess::among(key.as_bytes(), std::iter::empty())
+    }
+
     fn keys(named: &[(&'static str, usize)]) -> Vec<Bytes> {
         let mut keys: Vec<Bytes> =
             named.iter().flat_map(|(key, count)| vec![Bytes::from_static(key.as_bytes()); *count]).collect();
         keys.sort_unstable();
         keys
-    }
-
-    #[test]
-    fn the_median_key_halves_the_requests_unless_one_key_has_half_of_them() {
-        let middle = |named: &[(&'static str, usize)]| middle(&keys(named));
-        assert_eq!(middle(&[("a", 20), ("b", 20), ("c", 40), ("d", 10)]), Some("c".into()));
-        assert_eq!(middle(&[("a", 40), ("b", 20), ("c", 30)]), Some("b".into()));
-        assert_eq!(middle(&[("a", 1), ("b", 39), ("c", 40)]), None, "c has half");
-        assert_eq!(middle(&[("a", 64)]), None);
-        assert_eq!(middle(&[("a", 5), ("b", 5), ("c", 5)]), None, "too few to tell");
     }
 
     #[test]
@@ -460,10 +447,10 @@ mod tests {
         let drawn = |round: u64| f64::from(u32::try_from(round * 2_654_435_761 % (1 << 32)).unwrap()) / 4_294_967_296.0;
         let mut second = |key: &'static str, round: u64| {
             for offer in 0..500 {
-                sample.offer(drawn(round * 500 + offer), || Some(Bytes::from_static(key.as_bytes())));
+                sample.offer(drawn(round * 500 + offer), || Some(alone(key)));
             }
             sample.age(kept(Duration::from_secs(1), MINUTE));
-            sample.keys.iter().filter(|sampled| *sampled == key).count()
+            sample.keys.iter().filter(|sampled| sampled.key == key).count()
         };
         assert_eq!((0..300).map(|round| second("old", round)).max(), Some(SAMPLES));
         assert!(second("new", 300) < SAMPLES / 8, "a second does not outweigh the minute before it");
@@ -475,8 +462,8 @@ mod tests {
     #[test]
     fn keys_are_copied_only_while_the_replica_is_busy_and_then_every_64th() {
         let load = Load::default();
-        let touch = |keys| load.touch(keys, |position| Some(Bytes::from(position.to_string())));
-        let sampled = || load.sample.lock().keys.clone();
+        let touch = |keys| load.touch(keys, |position| Some(alone(&position.to_string())));
+        let sampled = || load.sample.lock().keys.iter().map(|access| access.key.clone()).collect::<Vec<_>>();
         touch(1000);
         assert!(sampled().is_empty());
         load.measured(Work::led(1, 1, 1), 0.3, TICK);
@@ -495,7 +482,8 @@ mod tests {
             EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations })
         };
         let commands = [command(&["a"]), command(&[]), command(&["b", "c"])];
-        let found: Vec<Option<Bytes>> = (0..4).map(|position| key_of(&commands, position)).collect();
-        assert_eq!(found, [Some("a".into()), Some("b".into()), Some("c".into()), None]);
+        let found: Vec<_> = (0..4).map(|position| access_at(&commands, position)).collect();
+        let pair = |key: &str| Some(KeyAccess::among(key.as_bytes(), ["b", "c"].map(str::as_bytes).into_iter()));
+        assert_eq!(found, [Some(alone("a")), pair("b"), pair("c"), None]);
     }
 }

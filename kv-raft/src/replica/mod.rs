@@ -90,6 +90,7 @@ pub use self::completions::{ProposeResult, ProposeResults, ResultSlot};
 pub use self::context::{ContextParts, DiskSpace, ExpiredKey, RaftContext};
 pub use self::errors::{MembershipError, ProposeError, ReadError, StartError};
 pub use self::initial_group::InitialGroup;
+pub use self::load::{NoSplitPoint, SplitRules};
 pub use self::locks::LockRelease;
 pub use self::pacing::PacedWrite;
 pub use self::reads::ReadMode;

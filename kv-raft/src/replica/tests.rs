@@ -28,7 +28,10 @@ use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::storage::{RaftLogStorage as _, Snapshot};
 use prometheus_client::registry::Registry as MetricsRegistry;
 
-use super::{ContextParts, ProposeError, RaftContext, ReadError, ReadMode, Replica, ReplicaSpec, StartError};
+use super::{
+    ContextParts, NoSplitPoint, ProposeError, RaftContext, ReadError, ReadMode, Replica, ReplicaSpec, SplitRules,
+    StartError,
+};
 use crate::clock::{Clock, SystemClock, TimeSource};
 use crate::command::{Command, EncodedCommand, Operation};
 use crate::data_engine::{DataEngine, DataOptions, NewReplica};
@@ -477,7 +480,8 @@ async fn the_load_of_a_busy_replica_reports_its_busiest_keys_and_median_key() {
     };
     let while_busy = Duration::from_millis(100);
     write().await.unwrap();
-    assert!(replica.load().is_none() && replica.middle_by_load().is_none(), "nothing was measured yet");
+    let rules = SplitRules { has_combined_requests: true, ..SplitRules::default() };
+    assert!(replica.load().is_none() && replica.middle_by_load(rules).is_err(), "nothing was measured yet");
     context.measure(while_busy, Some(while_busy));
     let load = replica.load().unwrap();
     assert!(load.writes > 0.0 && load.bytes > load.writes && load.cores > 0.0 && context.cores_used() >= load.cores);
@@ -485,10 +489,11 @@ async fn the_load_of_a_busy_replica_reports_its_busiest_keys_and_median_key() {
     for _ in 0..8 {
         write().await.unwrap();
     }
-    let middle = replica.middle_by_load().unwrap();
+    assert_eq!(replica.middle_by_load(SplitRules::default()), Err(NoSplitPoint::SpanningRequests));
+    let middle = replica.middle_by_load(rules).unwrap();
     assert!((&b"350"[..]..&b"650"[..]).contains(&&middle[..]), "{middle:?}");
     replica.count_read(&[Bytes::from_static(b"007")], 64 * 500, 0);
-    assert_eq!(replica.middle_by_load(), None, "one key has more than half");
+    assert_eq!(replica.middle_by_load(rules), Err(NoSplitPoint::HotKey), "one key has more than half");
     let busiest = replica.busiest_keys();
     assert!(busiest.first().is_some_and(|(key, share)| key == "007" && *share > 0.5), "{busiest:?}");
     context.measure(Duration::from_secs(600), Some(Duration::ZERO));

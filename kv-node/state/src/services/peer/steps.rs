@@ -10,13 +10,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_node_base::refusals::{not_ready, refused};
+use kv_node_catalog::view::layout;
 use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
-use kv_proto::pb::admin::v1::{CheckShardResponse, ContentDigest, Replica as ShardReplica, ReplicaRole, ReplicaStatus};
+use kv_proto::keys::{Layout, SLOT_PREFIX_BYTES};
+use kv_proto::pb::admin::v1::{
+    CheckShardResponse, ContentDigest, Keyspace, Replica as ShardReplica, ReplicaRole, ReplicaStatus,
+};
 use kv_proto::pb::raft::v1::replica_step_request::Step;
-use kv_proto::pb::raft::v1::{ReplicaStepRequest, ReplicaStepResponse};
-use kv_raft::replica::{CheckOutcome, MembershipError, ReadMode, Replica};
+use kv_proto::pb::raft::v1::{ReplicaStepRequest, ReplicaStepResponse, SplitObstacle};
+use kv_proto::redis_rows::holds_redis_rows;
+use kv_raft::replica::{CheckOutcome, MembershipError, NoSplitPoint, ReadMode, Replica, SplitRules};
 use tokio::time::Instant;
 
 use super::{PeerApi, STEP_TIMEOUT};
@@ -25,7 +30,7 @@ use crate::cluster::host::report::replica_status;
 /// Poll interval while waiting for entries to commit.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a step waits for a split child's first commit. The controller's other steps wait meanwhile.
+/// How long a step waits for a split child's first commit. The controller repeats the step.
 const CHILD_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl PeerApi {
@@ -80,9 +85,11 @@ impl PeerApi {
                 let is_split = made.map_err(|error| membership(shard, error, &not_leader))?;
                 return Ok(ReplicaStepResponse { is_split, ..Default::default() });
             }
-            Some(Step::FindSplitKey(step)) => {
-                let by_data = async { replica.middle().await.map_err(|error| crate::errors::data(error, &info, 0)) };
-                let found = if step.by_load { replica.middle_by_load() } else { by_data.await? };
+            Some(Step::FindSplitKey(step)) if step.by_load => {
+                return Ok(split_key_by_load(&replica, self.shared.view.load().keyspace_by_id(info.keyspace())));
+            }
+            Some(Step::FindSplitKey(_)) => {
+                let found = replica.middle().await.map_err(|error| crate::errors::data(error, &info, 0))?;
                 return Ok(ReplicaStepResponse { split_key: found.unwrap_or_default(), ..Default::default() });
             }
             Some(Step::Cede(step)) => {
@@ -207,6 +214,22 @@ fn check_merge_target(view: &CatalogView, source: &ShardInfo, planned_range_epoc
         }
         None => Ok(()),
     }
+}
+
+/// Returns a response with a key that halves the shard's requests, or with the reason why no split would pay.
+fn split_key_by_load(replica: &Replica, keyspace: Option<&Keyspace>) -> ReplicaStepResponse {
+    let rules = SplitRules {
+        together_bytes: keyspace.filter(|keyspace| layout(keyspace) == Layout::Hash).map(|_| SLOT_PREFIX_BYTES),
+        // The Redis port sends the commands of all its connections to a shard in one request.
+        has_combined_requests: keyspace.is_some_and(holds_redis_rows),
+    };
+    let obstacle = match replica.middle_by_load(rules) {
+        Ok(split_key) => return ReplicaStepResponse { split_key, ..Default::default() },
+        Err(NoSplitPoint::TooFewSamples) => SplitObstacle::Unspecified,
+        Err(NoSplitPoint::HotKey) => SplitObstacle::HotKey,
+        Err(NoSplitPoint::SpanningRequests) => SplitObstacle::SpanningRequests,
+    };
+    ReplicaStepResponse { split_obstacle: obstacle.into(), ..Default::default() }
 }
 
 /// Returns a response with the replica's current range end and range epoch.
