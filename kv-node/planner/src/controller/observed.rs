@@ -65,7 +65,7 @@ pub struct Levels {
 /// A node's CPU and disk capacity and use.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Machine {
-    /// Available CPU cores; 0 if the node does not report them.
+    /// The cores that the node may use, which its worker threads limit; 0 if the node does not report them.
     pub cores: u32,
     /// Recent CPU use in cores.
     pub cores_used: f64,
@@ -183,7 +183,7 @@ impl Observed {
             }
             observed.room.insert(*node, status.disk_free_bytes.saturating_sub(status.disk_free_min_bytes));
             let machine = Machine {
-                cores: status.cores,
+                cores: if status.worker_threads == 0 { status.cores } else { status.cores.min(status.worker_threads) },
                 cores_used: status.cores_used,
                 disk_total: status.disk_total_bytes,
                 disk_free: status.disk_free_bytes,

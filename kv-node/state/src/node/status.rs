@@ -101,6 +101,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         standbys: if asked.brief || asked.without_sizes { Vec::new() } else { shared.standbys.lock().clone() },
         etcd_watches: (!asked.brief)
             .then(|| EtcdWatches { counts: shared.etcd_watches.lock().clone().into_iter().collect() }),
+        worker_threads: u32::try_from(shared.config.worker_threads()).unwrap_or(u32::MAX),
         cores_used: shared.host.context().cores_used(),
         // The controller's frequent polls do not need the limits, and the simulation must not depend on its host.
         resources: (!asked.brief && !asked.without_sizes && !cfg!(feature = "sim")).then(|| node_resources(shared)),

@@ -59,6 +59,8 @@ inputs! {
         split: Option<Split>,
         split_bytes: Option<u64>,
         leader_zones: Option<Vec<String>>,
+        /// Voters per shard: 1, 3, 5 or 7. The cluster adds or removes replicas in the background.
+        replicas: Option<u32>,
         /// The only setting of the keyspace `system` that can change.
         fast_failover: Option<bool>,
         /// Refuses the request if the keyspace of this name has another id, as after it was created again.
@@ -166,6 +168,7 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         split,
         split_bytes,
         leader_zones,
+        replicas,
         fast_failover,
         keyspace_id,
         generation,
@@ -186,6 +189,7 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         split,
         split_bytes,
         leader_zones,
+        replicas,
         fast_failover,
         keyspace_id,
         generation,
