@@ -44,7 +44,9 @@ pub const COPIED_REVISION_MAX: i64 = 1 << 62;
 /// A raise assumes that no keyspace has had more revisions than this per millisecond since the start of 2026. Revisions
 /// then stay below 10^14 for 30 years, so clients can keep them in doubles.
 pub const RAISE_PER_MS: i64 = 100;
-const RAISE_EPOCH_MS: u64 = 1_767_225_600_000;
+
+/// The start of 2026 in Unix milliseconds, from which raised revisions and the counters of restored disks count.
+pub const RAISE_EPOCH_MS: u64 = 1_767_225_600_000;
 
 /// Returns the revision that a keyspace has at least, if its revisions are raised at this time.
 #[must_use]

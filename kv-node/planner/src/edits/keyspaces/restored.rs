@@ -5,13 +5,11 @@
 use kv_node_catalog::change::Change;
 use kv_node_catalog::lineage;
 use kv_node_catalog::records::{Record, Records};
+use kv_proto::etcd::RAISE_EPOCH_MS;
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::Shard;
 
 use super::etcd::{is_closed_by_link, raise_generation};
-
-/// The start of 2026 in Unix seconds.
-const COUNTERS_START_SECONDS: u64 = 1_767_225_600;
 
 /// Leaves room for keyspace ids even if the clock is decades ahead.
 const COUNTER_FLOOR_MAX: u64 = 1 << 30;
@@ -19,7 +17,7 @@ const COUNTER_FLOOR_MAX: u64 = 1 << 30;
 /// Returns a number above the keyspace ids and shard epochs of any undone history, in which they have grown by less than
 /// one per second on average.
 fn counter_floor(now_ms: u64) -> u64 {
-    (now_ms / 1000).saturating_sub(COUNTERS_START_SECONDS).min(COUNTER_FLOOR_MAX)
+    (now_ms.saturating_sub(RAISE_EPOCH_MS) / 1000).min(COUNTER_FLOOR_MAX)
 }
 
 /// Invalidates the positions and cursors of all keyspaces, the revisions of etcd keyspaces, and the routes of clients.
