@@ -16,6 +16,7 @@ pub mod plan;
 pub mod outlook;
 mod balance;
 mod repair;
+mod surplus;
 mod copies;
 mod resize;
 mod split_size;

@@ -69,6 +69,10 @@ impl DesiredMembership {
             }
             ActionKind::Split | ActionKind::Merge | ActionKind::Unspecified => {}
         }
+        // The learner of a cancelled move may never catch up, and must not hold up the next action.
+        let is_left_over =
+            |node: u64| node != to && replica_on(shard, node).is_some_and(|on| is_provisional(shard, on));
+        learners.retain(|node| !is_left_over(*node));
         Self { voters, learners }
     }
 
@@ -161,6 +165,9 @@ impl ActionDriver<'_> {
         for node_id in &missing {
             let role = ReplicaRole::Learner.into();
             shard.replicas.push(Replica { replica_id: shard.next_replica_id, node_id: *node_id, role });
+            if self.action.kind() != ActionKind::AddLearner {
+                shard.provisional_replica_ids.push(shard.next_replica_id);
+            }
             shard.next_replica_id += 1;
         }
         shard.epoch += 1;
@@ -252,7 +259,14 @@ impl ActionDriver<'_> {
         change.put(Record::Action(done)).watch(RecordKey::Shard(self.shard.shard_id));
         let fails = if self.failure.is_some() { "fails: " } else { "" };
         let why = format!("action {}: {fails}{progress}", self.action.action_id);
-        Some(StageDecision::Take(record_members(self.records, self.shard, group, change, why)))
+        // A learner that has moved stays a learner, and is no longer provisional.
+        let target = replica_on(self.shard, self.action.to_node_id).map(|replica| replica.replica_id);
+        let mut shard = self.shard.clone();
+        shard.provisional_replica_ids.retain(|replica| Some(*replica) != target);
+        if shard != *self.shard {
+            change.put(Record::Shard(shard.clone()));
+        }
+        Some(StageDecision::Take(record_members(self.records, &shard, group, change, why)))
     }
 
     fn replicas(&self, nodes: &BTreeSet<u64>) -> BTreeSet<u64> {
@@ -285,6 +299,16 @@ impl ActionDriver<'_> {
     }
 }
 
+fn is_provisional(shard: &Shard, replica: &Replica) -> bool {
+    shard.provisional_replica_ids.contains(&replica.replica_id)
+}
+
+/// Returns a learner that an idle shard must drop: the catalog does not list it, or a cancelled action has added it.
+pub(super) fn stray_learner(shard: &Shard, group: &Group) -> Option<u64> {
+    let stays = |id: u64| shard.replicas.iter().any(|known| known.replica_id == id && !is_provisional(shard, known));
+    group.learners.iter().copied().find(|learner| !stays(*learner))
+}
+
 /// Returns a step that updates the descriptor to the group's members, if they differ.
 #[must_use]
 pub fn settle(records: &Records, shard: &Shard, group: &Group) -> Option<Step> {
@@ -308,6 +332,7 @@ fn record_members(records: &Records, shard: &Shard, group: &Group, mut change: C
 fn settled(records: &Records, shard: &Shard, group: &Group) -> Option<Shard> {
     let mut after = shard.clone();
     after.replicas.retain(|replica| group.names(replica.replica_id));
+    after.provisional_replica_ids.retain(|replica| group.learners.contains(replica));
     for replica in &mut after.replicas {
         let is_voter = group.voters.contains(&replica.replica_id);
         replica.set_role(if is_voter { ReplicaRole::Voter } else { ReplicaRole::Learner });

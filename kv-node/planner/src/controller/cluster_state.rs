@@ -8,7 +8,7 @@ use kv_proto::pb::admin::v1::{ActionState, KeyspaceState, Node, NodeState, Repli
 
 use super::observed::{Group, Observed};
 use super::step::{GroupStep, GroupStepKind, Step};
-use crate::edits::voters::is_forced_by_operator;
+use crate::edits::voters::{is_forced_by_operator, odd_at_most, replication_factor};
 use crate::zones::Zones;
 
 /// The desired and observed state from which a plan is made.
@@ -42,21 +42,21 @@ impl<'a> ClusterState<'a> {
     /// Returns the desired voter count: the keyspace's replication factor or the operator's override. In a smaller
     /// cluster it is the largest odd number that fits, since an even number tolerates no more failures.
     pub(super) fn voters_wanted(&self, shard: &Shard) -> usize {
-        let asked = self.records.keyspaces.get(&shard.keyspace_id).map_or(1, |keyspace| keyspace.replicas);
+        let asked = replication_factor(self.records, shard);
         let size = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
         if shard.fewer_voters {
             return size(shard.voters.min(asked));
         }
         // Before feature level SPLITS, an operator's override was recorded only in the action. The override does not
-        // cover the voters that a later recovery has dropped.
+        // cover the voters that a later recovery has dropped, and ends with a change of the replication factor.
         let last = self.records.actions.values().rfind(|action| action.shard_id == shard.shard_id);
-        let last = last.filter(|action| action.planned_epoch >= shard.recovered_epoch);
+        let last = last.filter(|action| action.planned_epoch >= shard.recovered_epoch && shard.voters == 0);
         if last.is_some_and(|action| action.state() == ActionState::Done && is_forced_by_operator(action)) {
             return 0;
         }
         let asked = size(asked);
         let nodes = self.usable_nodes();
-        if nodes >= asked { asked } else { nodes.saturating_sub(1) / 2 * 2 + 1 }
+        if nodes >= asked { asked } else { odd_at_most(nodes) }
     }
 
     pub(super) fn is_damaged(&self, shard: &Shard, replica: u64) -> bool {

@@ -26,6 +26,9 @@ use crate::zones::Zones;
 /// Maximum number of ended actions kept for operators to inspect.
 const ENDED_KEPT: usize = 100;
 
+/// For this long, an operator's ended action is kept in preference to automatic ones, so that kvctl learns its outcome.
+const OUTCOME_KEPT_MS: u64 = 60_000;
+
 /// For this long after it has joined, a node that has not responded counts as starting.
 const STARTUP_MS: u64 = 10_000;
 
@@ -193,13 +196,8 @@ impl ClusterState<'_> {
                 steps.extend(catalog(change, &format!("shard {} keeps its range", shard.shard_id)));
                 continue;
             }
-            let named = |replica: &u64| shard.replicas.iter().any(|known| known.replica_id == *replica);
-            if let Some(replica) = group.learners.iter().find(|replica| !named(replica)) {
-                steps.push(self.group_step(
-                    shard,
-                    group.leader_node,
-                    GroupStepKind::RemoveLearner { replica: *replica },
-                ));
+            if let Some(replica) = actions::stray_learner(shard, group) {
+                steps.push(self.group_step(shard, group.leader_node, GroupStepKind::RemoveLearner { replica }));
             } else {
                 steps.extend(actions::settle(self.records, shard, group));
             }
@@ -238,7 +236,11 @@ impl ClusterState<'_> {
     }
 
     fn forget_ended(&self) -> Option<Step> {
-        let ended: Vec<&Action> = self.records.actions.values().filter(|action| !runs(action)).collect();
+        let mut ended: Vec<&Action> = self.records.actions.values().filter(|action| !runs(action)).collect();
+        let is_awaited = |action: &Action| {
+            action.reason.is_empty() && self.observed.now_ms.abs_diff(action.ended_ms) < OUTCOME_KEPT_MS
+        };
+        ended.sort_by_key(|action| (is_awaited(action), action.ended_ms));
         let surplus = ended.len().saturating_sub(ENDED_KEPT);
         let mut change = Change::default();
         for action in ended.into_iter().take(surplus) {

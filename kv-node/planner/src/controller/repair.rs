@@ -81,6 +81,9 @@ impl ClusterState<'_> {
     fn repair(&self, shard: &Shard, gone: &BTreeSet<u64>, targets: &Targets, action_id: u64) -> Option<Action> {
         let leaves = |node: &u64| matches!(self.state(*node), NodeState::Draining | NodeState::Lost);
         let caller = Caller { now_ms: self.observed.now_ms, epoch: shard.epoch, force: &[] };
+        if let Some(action) = self.remove_surplus(shard, action_id) {
+            return Some(action);
+        }
         // Replacing a dead voter has priority over a drain when both need the same free node.
         if let Some((from, to)) = self.replace_gone(shard, gone, targets) {
             let minutes = self.observed.silent.nodes.get(&from).map_or(0, |silent| silent.as_secs() / 60);

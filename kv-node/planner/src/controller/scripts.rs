@@ -2,7 +2,7 @@
 //!
 //! Commands:
 //! - setup: `nodes N`, `node N [zone=NAME] [weight=N]`, `keyspace NAME replicas=N shards=N [kind=range]`,
-//!   `leaders KEYSPACE zones=NAME,NAME`, `newest` (activates the newest feature level);
+//!   `leaders KEYSPACE zones=NAME,NAME`, `replicas KEYSPACE count=N`, `newest` (activates the newest feature level);
 //! - controller: `plan` (only prints), `round [N]`, `settle` (runs rounds until idle), `hold` (saves a plan), `late`
 //!   (executes the saved plan), `takeover` (by a new controller), `calm` (allows balancing);
 //! - admin requests: `drain N [force=NAME]`, `undrain N`, `remove N [force=NAME]`, `move SHARD from=N to=N`,
@@ -192,6 +192,14 @@ impl goldenscript::Runner for World {
                 let zones = arguments.take_key("zones").unwrap_or_default().split(',').map(str::to_owned).collect();
                 let leader_zones = Some(LeaderZones { zones });
                 let request = UpdateKeyspaceRequest { name, leader_zones, ..Default::default() };
+                let edited = keyspaces::update(&self.records, &request, 5);
+                self.edit(edited)?;
+                Ok(String::new())
+            }
+            "replicas" => {
+                let name = arguments.next_pos().unwrap_or_default().to_owned();
+                let replicas = Some(u32::try_from(number(&mut arguments, "count")?)?);
+                let request = UpdateKeyspaceRequest { name, replicas, ..Default::default() };
                 let edited = keyspaces::update(&self.records, &request, 5);
                 self.edit(edited)?;
                 Ok(String::new())

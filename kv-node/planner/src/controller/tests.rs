@@ -188,3 +188,18 @@ fn a_restarted_node_is_not_mistaken_for_an_idle_one() {
 fn a_full_disk_hands_replicas_to_an_empty_one() {
     run("load_of_disks");
 }
+
+#[test]
+fn the_catalog_has_as_many_voters_as_the_safest_keyspace_and_shrinks_with_the_cluster() {
+    run("the_catalog_follows_the_data");
+}
+
+#[test]
+fn the_catalog_of_nine_nodes_has_five_voters_unless_an_operator_chose_fewer() {
+    run("the_catalog_of_a_large_cluster");
+}
+
+#[test]
+fn the_replicas_of_a_keyspace_change_online() {
+    run("replicas_change_online");
+}

@@ -107,7 +107,8 @@ pub fn change_voters(records: &Records, request: &ChangeVotersRequest, now_ms: u
     set_voter_override(records, &wanted, start(records, shard, action, &caller)?)
 }
 
-/// Cancels an action before its next step. Completed steps are not rolled back.
+/// Cancels an action before its next step. The controller removes the learners of a move or a change of voters, but
+/// undoes no other step.
 pub fn cancel(records: &Records, action_id: u64, now_ms: u64) -> StartResult {
     let missing = || ServiceError::NotFound { what: "action".into(), name: action_id.to_string() };
     let action = records.actions.get(&action_id).ok_or_else(missing)?;

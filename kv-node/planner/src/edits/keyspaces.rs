@@ -6,6 +6,7 @@ mod restored;
 mod etcd;
 mod failover;
 mod identity;
+mod replicas;
 
 use bytes::Bytes;
 use kv_node_base::refusals::refused;
@@ -141,6 +142,9 @@ pub fn update(
     }
     keyspace.max_age_seconds = request.max_age_seconds.unwrap_or(keyspace.max_age_seconds);
     update_placement(records, request, &mut keyspace)?;
+    if let Some(count) = request.replicas {
+        replicas::update(records, count, &mut keyspace, &mut change)?;
+    }
     keyspace.fast_failover = failover::resolve(records, request.fast_failover.or(Some(known.fast_failover)))?;
     if let Some(retention) = request.retention_seconds.filter(|retention| *retention != keyspace.retention_seconds) {
         require_level(records, LEASES, "retention changes")?;

@@ -24,6 +24,7 @@ use super::actions::{self, Caller};
 pub use super::node_records::state_name;
 use super::node_records::{find, is_present};
 use super::survival::{DependentShard, Responders, dependent_shard};
+use super::voters::{active_nodes, reduced_voters};
 use super::{
     BY_DRAIN, FORCE_NOT_DRAINED, FORCE_QUORUM, check_force, cluster, forced, levels, replica_on, require_level,
     voter_nodes,
@@ -175,7 +176,7 @@ fn readmit(
     Ok(Node { state: NodeState::Active.into(), moved_ms: now_ms, drain_forced: false, ..node.clone() })
 }
 
-/// Returns an active node whose learner can succeed the voter on `from`, such as the target of a cancelled move.
+/// Returns an active node whose learner can succeed the voter on `from`.
 #[must_use]
 pub fn spare_learner(records: &Records, shard: &Shard, from: u64) -> Option<u64> {
     let is_active = |node: &u64| records.nodes.get(node).is_some_and(|node| node.state() == NodeState::Active);
@@ -230,7 +231,9 @@ pub fn drain(
     let mut cluster = cluster(records)?;
     for shard in records.shards.values().filter(|shard| replica_on(shard, node_id).is_some()) {
         let has_target = targets.least(&others(shard, node_id), &BTreeSet::new()).is_some();
-        if has_target || spare_learner(records, shard, node_id).is_some() {
+        let is_surplus = voter_nodes(shard).contains(&node_id)
+            && reduced_voters(&after, shard).is_some_and(|voters| voters <= active_nodes(&after));
+        if has_target || is_surplus || spare_learner(records, shard, node_id).is_some() {
             continue;
         }
         let id = shard.shard_id;

@@ -83,7 +83,9 @@ impl AdminApi {
     pub(super) async fn balance(&self, request: Request<GetBalanceRequest>) -> RpcResult<GetBalanceResponse> {
         let observation = &self.shared().observation;
         let decide = |records: &Records, _: &GetBalanceRequest| {
-            Ok((Change::default(), outlook(records, observation.load().as_deref())))
+            // The report plans all remaining moves, which takes long in a large cluster.
+            let observed = observation.load_full();
+            Ok((Change::default(), kv_raft::blocking::off_async_threads(|| outlook(records, observed.as_deref()))))
         };
         self.dry_run(request, decide).await
     }

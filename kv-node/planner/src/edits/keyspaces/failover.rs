@@ -34,6 +34,12 @@ fn check(level: u32, requested: Option<bool>) -> Result<(), ServiceError> {
 /// Refuses every other change of the system keyspace.
 pub(super) fn check_system_update(request: &UpdateKeyspaceRequest) -> Result<(), ServiceError> {
     let name = request.name.clone();
+    if request.replicas.is_some() {
+        return Err(refused(
+            "the catalog's replicas follow the size of the cluster and its keyspaces: to choose them, run `kvctl shard \
+             change-voters 1`",
+        ));
+    }
     if request.fast_failover.is_none() {
         return Err(ServiceError::KeyspaceNotFound { name });
     }
