@@ -24,6 +24,9 @@ sys.path.insert(0, str(Path(__file__).resolve().with_name("python")))
 
 import tiers
 
+# The suites whose modules a suite imports, besides its own.
+BORROWED = {"restless": ["clients", "etcd", "redis", "transfers", "web"]}
+
 
 class Report(unittest.TestResult):
     """Prints one line for each test when it ends, with its failures, so that an interrupted run shows them too."""
@@ -105,6 +108,7 @@ def flatten(suite: unittest.TestSuite) -> Iterator[unittest.TestCase]:
 
 
 def run_suite(directory: Path, name_part: str, only_list: bool) -> Counter[str]:
+    sys.path += [str(directory.resolve().with_name(name)) for name in BORROWED.get(directory.name, [])]
     loader = unittest.TestLoader()
     loader.testNamePatterns = [f"*{name_part}*"]
     found = list(flatten(loader.discover(str(directory))))

@@ -144,3 +144,10 @@ stage_clients() {
     export_drivers
     python_suite tests/clients
 }
+
+# stage_restless [NAME]: all of tests/restless, or only test_NAME.py.
+stage_restless() {
+    if is_installed "$NPM_PACKAGES"; then export NODE_PATH="$NPM_PACKAGES/node_modules"; fi
+    export_drivers
+    python_suite tests/restless -k "${1:+test_$1.}"
+}

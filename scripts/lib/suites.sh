@@ -27,7 +27,7 @@ NODE_PROGRAMS=("${NODE_PROGRAMS[@]/#/--bin=}")
 # Installations come before builds, so that a run of one stage at a time reports a failed one at once.
 NEEDS+=([tools]=install [build]=install [programs]=install [unit]='tools build' [cluster]='tools build' [drivers]=tools)
 NEEDS+=([compat]='tools programs' [deploy]='tools programs' [web]='tools programs' [redis]='tools programs')
-NEEDS+=([etcd]='tools programs' [transfers]='tools programs' [clients]='drivers programs')
+NEEDS+=([etcd]='tools programs' [transfers]='tools programs' [clients]='drivers programs' [restless]='drivers programs')
 
 # A failed test shows its message, not forty frames of the test runner. Panics keep their backtraces.
 export RUST_LIB_BACKTRACE="${RUST_LIB_BACKTRACE:-0}"

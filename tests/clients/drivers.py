@@ -49,6 +49,7 @@ NAME_FIELDS = {"connect": "client", "begin": "txn", "campaign": "lock", "observe
 cleanup = ExitStack()
 atexit.register(cleanup.close)
 numbers = itertools.count(1)
+shared_nodes: list[Node] = []
 
 
 class FailedError(Exception):
@@ -152,12 +153,17 @@ def driver(language: str) -> Driver:
     return Driver(language)
 
 
-@cache
+def share(running: list[Node]) -> None:
+    """Makes these nodes the cluster that the tests share."""
+    kvctl(running, "--timeout=60s", "keyspace", "create", ORDERED, "--range", "--split=m", "--retention=1h")
+    shared_nodes[:] = running
+
+
 def nodes() -> list[Node]:
-    """The insecure cluster that the tests share."""
-    created = cleanup.enter_context(cluster())
-    kvctl(created, "--timeout=60s", "keyspace", "create", ORDERED, "--range", "--split=m", "--retention=1h")
-    return created
+    """The insecure cluster that the tests share. The first call starts it, unless `share` has supplied one."""
+    if not shared_nodes:
+        share(cleanup.enter_context(cluster()))
+    return shared_nodes
 
 
 def endpoints(of: list[Node]) -> list[str]:

@@ -156,9 +156,14 @@ def groups(server: Connection, key: bytes) -> list[object]:
     return found
 
 
-def differences(table: Table, addresses: Sequence[Address], seeds: Iterable[int]) -> Iterator[str]:
+def differences(
+    table: Table,
+    addresses: Sequence[Address],
+    seeds: Iterable[int],
+    connect_to_kv: Callable[[Address], Connection] = Connection,
+) -> Iterator[str]:
     """Describes the first difference of each sequence. The first address is Redis, and the second is kv."""
-    with closing(Connection(addresses[0])) as redis, closing(Connection(addresses[1])) as ours:
+    with closing(Connection(addresses[0])) as redis, closing(connect_to_kv(addresses[1])) as ours:
         for seed in seeds:
             commands = sequence(table, random.Random(seed))
             before = [("HELLO", 2 + seed % 2), ("FLUSHDB",)]

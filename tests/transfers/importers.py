@@ -18,7 +18,7 @@ import redis
 
 from contents import Contents, Entry, generate, rows
 from etcd_api import ALL_KEYS, Client, StatusError, request_of
-from servers import ETCD_KEYSPACES, HOST, Cluster, Postgres, Redis, Server, wait_for
+from servers import ETCD_KEYSPACES, Cluster, Postgres, Redis, Server, wait_for
 from tiers import choose
 
 # kvctl writes groups of 2,048 keys, and has three in flight.
@@ -141,7 +141,7 @@ class EtcdSnapshot(FileImporter):
     """A snapshot in etcd's format. An etcd keyspace writes it, because the gate has no etcd."""
 
     def etcd(self, keyspace: str) -> closing[Client]:
-        return closing(Client(f"{HOST}:{self.cluster.etcd_ports[keyspace]}"))
+        return closing(Client(f"{self.cluster.node.host}:{self.cluster.etcd_ports[keyspace]}"))
 
     def write(self, path: Path) -> None:
         self.model = generate(self.rng, KEYS, can_expire=False)

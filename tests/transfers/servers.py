@@ -37,9 +37,9 @@ def wait_for(condition: Callable[[], object], description: str, poll_seconds: fl
         time.sleep(poll_seconds)
 
 
-def redis_client(port: int, database: int) -> redis.Redis:
+def redis_client(host: str, port: int, database: int) -> redis.Redis:
     """A client that never repeats a command."""
-    return redis.Redis(HOST, port, database, decode_responses=True, retry=Retry(NoBackoff(), 0), socket_timeout=None)
+    return redis.Redis(host, port, database, decode_responses=True, retry=Retry(NoBackoff(), 0), socket_timeout=None)
 
 
 class Command:
@@ -107,7 +107,7 @@ class Cluster:
         return {row["key"]: Entry(row["value"], row.get("expires_ms")) for row in json.loads(f"[{','.join(lines)}]")}
 
     def redis(self, database: int) -> redis.Redis:
-        return redis_client(redis_port(), database)
+        return redis_client(self.node.host, redis_port(), database)
 
 
 @contextmanager
@@ -159,7 +159,7 @@ class Redis(Server):
         self.start()
 
     def client(self, database: int = 0) -> redis.Redis:
-        return redis_client(self.port, database)
+        return redis_client(HOST, self.port, database)
 
     def start(self) -> None:
         settings = {"bind": HOST, "port": self.port, "dir": self.directory, "save": "", "appendonly": "yes"}

@@ -1,6 +1,7 @@
 """Counters, counts, reverse scans, range deletion and list-then-watch, through REST and kvctl on real nodes."""
 
 import json
+import secrets
 import unittest
 
 from http_client import KEYS, Json, fetch, ok, watch
@@ -27,11 +28,12 @@ class Ranges(unittest.TestCase):
         ok(self.node, f"POST {space}/batch", {"operations": [{"key": key, "value": "1"} for key in keys]})
 
     def test_an_increment_is_applied_once_and_keeps_the_first_ttl(self) -> None:
+        once = {"Idempotency-Key": f"n{secrets.token_hex(4)}-1"}
         for keyspace in ("default", "redis1"):
             space = f"/v1/keyspaces/{keyspace}"
             self.assertEqual(self.document(f"-k {keyspace} incr n/1 -7 --ttl 1h")["value"], "-7")
             for _ in range(2):
-                added = ok(self.node, f"POST {space}/increment/n/1?delta=-3&ttl=9h", None, {"Idempotency-Key": "n-1"})
+                added = ok(self.node, f"POST {space}/increment/n/1?delta=-3&ttl=9h", None, once)
                 self.assertEqual(added["value"], "-10")
             self.assertEqual(ok(self.node, f"POST {space}/increment/n/1")["value"], "-9")
             self.assertLess(ok(self.node, f"GET {space}/keys/n/1")["ttl_ms"], 3_700_000)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import secrets
 import socket
 import subprocess
 import sys
@@ -70,7 +71,7 @@ class Rest(unittest.TestCase):
             f"PUT {KEYS}/once0": {"value": "first"},
             f"POST {SPACE}/batch": {"operations": [{"key": f"once{n}", "value": "first"} for n in range(9)]},
         }
-        key = {"Idempotency-Key": "test-1"}
+        key = {"Idempotency-Key": f"test{secrets.token_hex(4)}-1"}
         for line, body in writes.items():
             first = ok(self.node, line, body, key)
             self.assertEqual(ok(self.node, f"GET {KEYS}/once0")["value"], "first")

@@ -18,7 +18,7 @@ from support.wire import Address, Connection, Reply
 
 OK = Reply("+", b"OK")
 # A node is down while this context is active.
-Outage = AbstractContextManager[None]
+Outage = AbstractContextManager[object]
 
 # Three nodes that serve both Redis ports. Leaders stay where a test puts them.
 redis_cluster = partial(cluster, redis=True, balancing=False)
