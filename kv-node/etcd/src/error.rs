@@ -78,6 +78,8 @@ errors! {
     NoLeaderKey => Unknown, "\"leader\" field must be provided";
 
     // The remaining errors are kv's own. Go's client resumes a watch only after UNAVAILABLE and INTERNAL.
+    // This is the only text after which Go's client repeats a write, at its next endpoint.
+    CutOff => Unavailable, "there is no connection available";
     KeyspaceDeleted => FailedPrecondition, "the keyspace was deleted, so its revisions are void: read the keys again";
     ResponseTooLarge => ResourceExhausted,
         "the response does not fit in the node's memory: set a limit, use RangeStream, or raise memory_budget";

@@ -9,6 +9,7 @@ use kv_proto::etcd::Selection;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::etcd::etcdserverpb::Member;
 use kv_proto::pb::etcd::shard::{Call, Reply};
+use kv_proto::pb::v1::Session;
 
 /// The ids under which a node serves a keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +58,14 @@ pub enum PinChange {
     Release,
 }
 
+/// A write's number in its node's session. The shard applies only one of the attempts that have this number.
+pub struct NumberedWrite {
+    /// The session of every attempt.
+    pub session: Session,
+    /// Dropping it declares the write finished, so that the shard may forget its reply.
+    pub pending: Box<dyn Send + Sync>,
+}
+
 /// A node, as the frontend of one keyspace sees it.
 #[tonic::async_trait]
 pub trait Node: Send + Sync {
@@ -69,6 +78,12 @@ pub trait Node: Send + Sync {
     /// Makes one attempt at a call that needs no authorization, because an authorized call preceded it. Fails if the
     /// keyspace's name no longer means `store`.
     async fn follow_up(&self, store: Identity, call: Call, timeout: Duration) -> Result<Reply, ServiceError>;
+
+    /// Numbers the next write. Returns `None` while the cluster's feature level has no sessions for etcd calls.
+    fn number_write(&self) -> Option<NumberedWrite>;
+
+    /// Returns whether the node cannot connect to the other nodes, although they reach it. Its clients must use another.
+    fn is_cut_off(&self) -> bool;
 
     /// Returns the keyspace's storage quota.
     fn quota(&self) -> Quota;
@@ -104,7 +119,7 @@ pub trait Node: Send + Sync {
 #[tonic::async_trait]
 pub trait Caller: Send + Sync {
     /// Makes one attempt at a call, under the caller's permissions and limits.
-    async fn call(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError>;
+    async fn call(&self, call: Call, session: Option<Session>, timeout: Duration) -> Result<Reply, ServiceError>;
 
     /// Checks the caller's credentials, and its permission on these keys or else on any key. Audits a denial as the
     /// action `audit_as`.

@@ -1,7 +1,8 @@
 //! Calls to the keyspace's shard, with the retries that turn a leader election into a delay.
 //!
 //! Invariants:
-//! - a write is repeated only if it was certainly not applied. A lease renewal is idempotent, and counts as a read;
+//! - a write that may have been applied is repeated only in its session, and only while the shard must remember that
+//!   session. A lease renewal is idempotent, and counts as a read;
 //! - all reads of one [`Shard`] come from one keyspace, even if another has taken its name meanwhile;
 //! - a read that waits for memory holds no reply.
 
@@ -15,6 +16,7 @@ use kv_proto::pb::etcd::etcdserverpb::ResponseHeader;
 use kv_proto::pb::etcd::mvccpb::KeyValue;
 use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{Call, Refusal, Reply};
+use kv_proto::pb::v1::Session;
 use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -26,6 +28,9 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The same for a large deletion, which takes seconds for each gibibyte.
 const LARGE_DELETION_TIMEOUT: Duration = Duration::from_millis(TIMEOUT_MS_MAX as u64);
+
+/// The last attempt at a write starts within this time of the first. A shard keeps a session for twice as long.
+const RESEND_WINDOW: Duration = Duration::from_millis(TIMEOUT_MS_MAX as u64);
 
 /// The election timeouts for which a client that requires a leader waits for one, as etcd's streams do.
 pub(crate) const LEADERLESS_ELECTIONS: u32 = 3;
@@ -48,6 +53,8 @@ struct Attempts {
     timeout_max: Duration,
     requires_leader: bool,
     first_failure: Option<Instant>,
+    /// The start of the first attempt that may have applied a write.
+    in_doubt_since: Option<Instant>,
     backoff: Duration,
 }
 
@@ -58,6 +65,7 @@ impl Attempts {
             timeout_max,
             requires_leader: limits.requires_leader,
             first_failure: None,
+            in_doubt_since: None,
             backoff: BACKOFF_MIN,
         }
     }
@@ -213,27 +221,54 @@ impl Shard {
     }
 
     async fn retry(&self, caller: Option<&dyn Caller>, call: &Call) -> Result<Reply, Error> {
-        let is_idempotent = !call.is_write() || matches!(call.kind, Some(Kind::Renew(_)));
         let timeout_max = if call.is_large_deletion { LARGE_DELETION_TIMEOUT } else { CALL_TIMEOUT };
         let mut attempts = Attempts::new(self.limits, timeout_max);
+        let write = caller.filter(|_| !is_idempotent(call)).and_then(|_| self.node.number_write());
+        let result = self.attempt(caller, call, write.as_ref().map(|write| &write.session), &mut attempts).await;
+        // Any other error would say that the write was not applied.
+        result.map_err(|error| if attempts.in_doubt_since.is_some() { Error::TimedOut } else { error })
+    }
+
+    /// Makes attempts until one has a reply, or no other can help.
+    async fn attempt(
+        &self,
+        caller: Option<&dyn Caller>,
+        call: &Call,
+        session: Option<&Session>,
+        attempts: &mut Attempts,
+    ) -> Result<Reply, Error> {
+        let is_poll = matches!(call.kind, Some(Kind::Events(_)));
         loop {
             let timeout = attempts.timeout()?;
+            if attempts.in_doubt_since.is_some_and(|since| session.is_none() || !self.remembers_session(since)) {
+                return Err(Error::TimedOut);
+            }
+            let began = session.map(|_| Instant::now());
             let result = match caller {
-                Some(caller) => caller.call(call.clone(), timeout).await,
+                Some(caller) => caller.call(call.clone(), session.cloned(), timeout).await,
                 None => self.node.follow_up(self.identity, call.clone(), timeout).await,
             };
             let mut error = match result {
-                Ok(reply) if is_idempotent => return self.check_identity().map(|()| reply),
+                Ok(reply) if is_idempotent(call) => return self.check_identity().map(|()| reply),
                 Ok(reply) => return Ok(reply),
-                Err(error) if !is_idempotent && error.outcome() == Outcome::Unknown => return Err(Error::TimedOut),
                 Err(error) => error,
             };
+            if !is_idempotent(call) && error.outcome() == Outcome::Unknown {
+                attempts.in_doubt_since.get_or_insert_with(|| began.unwrap_or_else(Instant::now));
+            }
             self.check_identity()?;
             // New work is shed at once, whereas streams and work that has begun wait.
-            let is_new = caller.is_some() && !matches!(call.kind, Some(Kind::Events(_) | Kind::Renew(_)));
+            let is_new = caller.is_some()
+                && !is_poll
+                && !matches!(call.kind, Some(Kind::Renew(_)))
+                && attempts.in_doubt_since.is_none();
             if is_new && matches!(error, ServiceError::Overloaded { .. }) {
                 let is_full = !error.is_node_overload() && call.adds_data() && self.node.quota().is_exceeded;
                 return Err(if is_full { Error::NoSpace } else { Error::TooManyRequests });
+            }
+            if (caller.is_some() || is_poll) && matches!(error, ServiceError::NoLeader { .. }) && self.node.is_cut_off()
+            {
+                return Err(Error::CutOff);
             }
             if matches!(error, ServiceError::KeyspaceNotFound { .. }) {
                 let why = "its catalog and the leader's differ about the keyspace".to_owned();
@@ -241,6 +276,13 @@ impl Shard {
             }
             sleep(attempts.pause_after(error, &*self.node)?).await;
         }
+    }
+
+    /// Returns whether the shard still has the reply to an attempt that began at `since`. A restore or a recovery loses
+    /// sessions, and changes the cluster id.
+    fn remembers_session(&self, since: Instant) -> bool {
+        since.elapsed() < RESEND_WINDOW
+            && self.node.identity().is_ok_and(|now| now.cluster_id == self.identity.cluster_id)
     }
 
     /// Fails if the keyspace has been deleted, even if it was created again.
@@ -257,6 +299,10 @@ impl Shard {
         let Identity { cluster_id, member_id, .. } = self.identity;
         ResponseHeader { cluster_id, member_id, revision: reply.revision, raft_term: reply.term }
     }
+}
+
+fn is_idempotent(call: &Call) -> bool {
+    !call.is_write() || matches!(call.kind, Some(Kind::Renew(_)))
 }
 
 /// Turns a refusal into an error.

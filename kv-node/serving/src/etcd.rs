@@ -19,7 +19,8 @@ use bytes::Buf as _;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
-use kv_etcd::node::{Identity, Leadership, PinChange, Quota};
+use kv_client::latest::WriteSequencer;
+use kv_etcd::node::{Identity, Leadership, NumberedWrite, PinChange, Quota};
 use kv_node_base::refusals::refused;
 use kv_node_base::time::now_ms;
 use kv_node_catalog::access::Access;
@@ -34,11 +35,12 @@ use kv_node_state::security::audit::actor::Actor;
 use kv_proto::errors::ServiceError;
 use kv_proto::etcd::{DEFAULT_KEYSPACE, Selection};
 use kv_proto::ids::KeyspaceId;
-use kv_proto::levels::ETCD;
+use kv_proto::levels::{ETCD, ETCD_SESSIONS};
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::admin::v1::ReplicaRole;
 use kv_proto::pb::etcd::etcdserverpb::Member;
 use kv_proto::pb::etcd::shard::{Call, Reply};
+use kv_proto::pb::v1::Session;
 use kv_raft::panics::{Scope, contain_future};
 use kv_raft::tasks::SpawnBoxed as _;
 use tokio_util::sync::CancellationToken;
@@ -82,6 +84,8 @@ pub(crate) struct ServedKeyspace {
     /// Lets one of the many first requests create the keyspace.
     creation: tokio::sync::Mutex<()>,
     members: Arc<MemberDirectory>,
+    /// Numbers the writes of all clients, because etcd's protocol has no sessions.
+    sequencer: Arc<WriteSequencer>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -101,6 +105,7 @@ impl ServedKeyspace {
             cluster_hash: digest(&SHA256, server.shared().cluster_id().as_bytes()).as_ref().get_u64(),
             creation: tokio::sync::Mutex::default(),
             members,
+            sequencer: WriteSequencer::new(),
             tasks: serving.tasks().clone(),
             stop: serving.stop().clone(),
             server,
@@ -190,6 +195,15 @@ impl kv_etcd::node::Node for ServedKeyspace {
 
     async fn follow_up(&self, store: Identity, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
         self.server.etcd_follow_up(&self.name, store.keyspace_id, call, timeout).await
+    }
+
+    fn number_write(&self) -> Option<NumberedWrite> {
+        let write = (self.server.shared().host.context().level() >= ETCD_SESSIONS).then(|| self.sequencer.begin())?;
+        Some(NumberedWrite { session: write.session(), pending: Box::new(write) })
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.server.shared().locator.is_cut_off()
     }
 
     fn quota(&self) -> Quota {
@@ -299,12 +313,12 @@ impl EtcdCaller {
 
 #[tonic::async_trait]
 impl kv_etcd::node::Caller for EtcdCaller {
-    async fn call(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
+    async fn call(&self, call: Call, session: Option<Session>, timeout: Duration) -> Result<Reply, ServiceError> {
         self.check_keyspace()?;
         let server = self.keyspace.server.for_client(Some(self.address));
         // The call gets an event of its own.
         self.newly_audited(&server.shared().view.load());
-        server.etcd_call(&self.caller, &self.keyspace.name, call, timeout).await
+        server.etcd_call(&self.caller, &self.keyspace.name, call, session, timeout).await
     }
 
     fn check(&self, verb: Verb, keys: Option<Selection<'_>>, audit_as: Option<&str>) -> Result<(), ServiceError> {

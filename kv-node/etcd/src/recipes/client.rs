@@ -95,7 +95,9 @@ impl RecipeClient {
     ) -> Result<TxnResult, Error> {
         loop {
             match self.read(ranges.clone(), charge).await {
-                Err(error) if error.is_transient() && error != Error::NoLeader => sleep(BACKOFF_MAX).await,
+                Err(error) if error.is_transient() && !matches!(error, Error::NoLeader | Error::CutOff) => {
+                    sleep(BACKOFF_MAX).await
+                }
                 result => return result,
             }
         }

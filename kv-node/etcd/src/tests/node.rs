@@ -19,11 +19,12 @@ use kv_proto::pb::etcd::mvccpb::event::EventType;
 use kv_proto::pb::etcd::mvccpb::{Event, KeyValue};
 use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{Call, EventPosition, Events, EventsRequest, Page, PageRequest, Refusal, Reply};
+use kv_proto::pb::v1::Session;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::node::{Caller, Identity, Leadership, Node, Quota};
+use crate::node::{Caller, Identity, Leadership, Node, NumberedWrite, Quota};
 use crate::{Body, Error, Frontend, Memory, Method, Request, Settings};
 
 const REPLY_ITEMS_MAX: usize = 3;
@@ -43,6 +44,11 @@ pub(super) struct State {
     /// The node's knowledge of the leader. By default, the leader seems present.
     pub(super) leadership: Option<Leadership>,
     pub(super) is_revoked: bool,
+    pub(super) is_cut_off: bool,
+    /// Whether the feature level has sessions for etcd calls.
+    pub(super) has_sessions: bool,
+    /// The sequence number of each attempt that had a session.
+    pub(super) sequences: Vec<u64>,
     pub(super) quota: Quota,
     /// The results of the next calls.
     pub(super) script: VecDeque<Result<Reply, ServiceError>>,
@@ -159,6 +165,16 @@ impl Node for ScriptedNode {
         result
     }
 
+    fn number_write(&self) -> Option<NumberedWrite> {
+        let state = self.state.lock();
+        let session = Session { sequence: state.sequences.last().map_or(1, |last| last + 1), ..Session::default() };
+        state.has_sessions.then(|| NumberedWrite { session, pending: Box::new(()) })
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.state.lock().is_cut_off
+    }
+
     fn quota(&self) -> Quota {
         self.state.lock().quota
     }
@@ -194,7 +210,8 @@ impl Node for ScriptedNode {
 
 #[tonic::async_trait]
 impl Caller for ScriptedNode {
-    async fn call(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
+    async fn call(&self, call: Call, session: Option<Session>, timeout: Duration) -> Result<Reply, ServiceError> {
+        self.state.lock().sequences.extend(session.map(|session| session.sequence));
         self.check(Verb::Read, None, None)?;
         self.follow_up(self.identity()?, call, timeout).await
     }

@@ -108,7 +108,7 @@ async fn malformed_and_oversized_messages_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_is_repeated_only_if_it_was_not_applied() {
+async fn a_write_without_a_session_is_repeated_only_if_it_was_not_applied() {
     let quota = ServiceError::quota_exceeded("a limit", Duration::ZERO);
     for (error, is_full, expected) in [
         (no_leader(), false, None),
@@ -122,6 +122,45 @@ async fn a_write_is_repeated_only_if_it_was_not_applied() {
         fixture.state().script.extend([Err(error), applied(2, &[1], false)]);
         assert_eq!(call::<TxnResponse>(&fixture, Method::Txn, &txn(&[put("a")], &[])).await.err(), expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_in_doubt_is_repeated_in_its_session_and_never_fails_as_if_it_was_refused() {
+    let unknown = || Err(ServiceError::OutcomeUnknown { shard: ShardId(2), retry_after: Duration::ZERO });
+    let request = txn(&[put("a")], &[]);
+    for (error, expected) in [
+        (no_leader(), None),
+        (ServiceError::quota_exceeded("a limit", Duration::ZERO), None),
+        (ServiceError::ReadOnly { why: String::new(), retry_after: Duration::ZERO }, Some(Error::TimedOut)),
+        (ServiceError::PermissionDenied { who: String::new(), what: String::new() }, Some(Error::TimedOut)),
+        (ServiceError::SessionStale { sequence: 1 }, Some(Error::TimedOut)),
+    ] {
+        let fixture = Fixture::new();
+        fixture.state().has_sessions = true;
+        fixture.state().script.extend([unknown(), Err(error), applied(2, &[1], false)]);
+        assert_eq!(call::<TxnResponse>(&fixture, Method::Txn, &request).await.err(), expected);
+        assert_eq!(fixture.state().sequences, vec![1; if expected.is_none() { 3 } else { 2 }]);
+    }
+    let mut fixture = Fixture::new();
+    fixture.requires_leader = true;
+    fixture.state().has_sessions = true;
+    fixture.state().is_leaderless = true;
+    fixture.state().script.push_back(unknown());
+    assert_eq!(call::<TxnResponse>(&fixture, Method::Txn, &request).await, Err(Error::TimedOut));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_cut_off_sends_a_write_elsewhere_unless_it_may_have_been_applied() {
+    let fixture = Fixture::new();
+    fixture.state().has_sessions = true;
+    fixture.state().is_leaderless = true;
+    fixture.state().is_cut_off = true;
+    let request = txn(&[put("a")], &[]);
+    assert_eq!(call::<TxnResponse>(&fixture, Method::Txn, &request).await, Err(Error::CutOff));
+    let unknown = ServiceError::OutcomeUnknown { shard: ShardId(2), retry_after: Duration::ZERO };
+    fixture.state().script.push_back(Err(unknown));
+    assert_eq!(call::<TxnResponse>(&fixture, Method::Txn, &request).await, Err(Error::TimedOut));
+    assert_eq!(fixture.state().sequences, [1, 2, 2]);
 }
 
 #[tokio::test(start_paused = true)]

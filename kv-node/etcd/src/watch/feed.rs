@@ -187,7 +187,7 @@ impl FeedTask {
                 Ok(Read::Compacted { current, .. }) => self.state.lock().skip_to(current + 1),
                 Ok(Read::Large) => self.state.lock().skip_to(start + 1),
                 Err(Error::NoLeader) => self.state.lock().report_no_leader(),
-                Err(error) if error.is_transient() => tokio::time::sleep(BACKOFF_MAX).await,
+                Err(error) if error.is_transient() && error != Error::CutOff => tokio::time::sleep(BACKOFF_MAX).await,
                 Err(error) => break error,
             }
         };

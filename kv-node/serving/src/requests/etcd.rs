@@ -12,7 +12,7 @@ use kv_proto::etcd::{
     LEASE_SECONDS_MAX, Selection, TXN_DEPTH_MAX, TXN_ELEMENTS_MAX, VALUE_BYTES_MAX, WRITE_BYTES_MAX, is_hidden,
 };
 use kv_proto::key_range::KeyRange;
-use kv_proto::levels::{ETCD, ETCD_COPIES, ETCD_LARGE_DELETIONS, ETCD_LEASE_PERMISSIONS};
+use kv_proto::levels::{ETCD, ETCD_COPIES, ETCD_LARGE_DELETIONS, ETCD_LEASE_PERMISSIONS, ETCD_SESSIONS};
 use kv_proto::pb::etcd::etcdserverpb::TxnRequest;
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request as TxnOperation;
 use kv_proto::pb::etcd::shard;
@@ -32,7 +32,7 @@ use super::{
 };
 use crate::requests::local::Call;
 use crate::requests::reserve::check_large_deletion;
-use crate::requests::validate::{Violations, header_of};
+use crate::requests::validate::{Violations, header_of, session_tag};
 
 /// The most ranges of a transaction, each of which may be a long scan. It is what etcd allows without nesting.
 const TXN_RANGES_MAX: usize = 3 * 128;
@@ -62,8 +62,8 @@ impl Kind for EtcdRequest {
     fn check(&self, violations: &mut Violations) {
         let call = call_of(self);
         let header = header_of(&self.header);
-        if header.session.is_some() || header.link != 0 {
-            violations.add("header", "has a session or a link, which etcd calls do not support");
+        if header.link != 0 {
+            violations.add("header", "has a link, which etcd calls do not support");
         }
         if call.is_write() {
             if call.permitted_keys.is_some() {
@@ -133,6 +133,7 @@ impl Kind for EtcdRequest {
 
     fn level(&self) -> u32 {
         match call_of(self) {
+            _ if header_of(&self.header).session.is_some() => ETCD_SESSIONS,
             shard::Call { kind: Some(CallKind::Snapshot(_)), .. } => ETCD_COPIES,
             shard::Call { allows_unowned_leases: true, .. } => ETCD_LEASE_PERMISSIONS,
             _ => ETCD,
@@ -300,13 +301,15 @@ pub fn refuse_ttls(request: &Request) -> Result<(), ServiceError> {
 /// Encodes a write as a Raft command.
 pub(super) fn command(request: &EtcdRequest, call: &Call<'_>) -> Result<EncodedCommand, ServiceError> {
     let (own, generation) = (call_of(request), serving_generation(call)?);
+    let session = session_tag(header_of(&request.header));
     if let shard::Call { kind: Some(CallKind::Txn(txn)), is_large_deletion: true, .. } = own
         && call.shared.host.context().level() >= ETCD_LARGE_DELETIONS
     {
         let disk_bytes = check_large_deletion(call, txn)?;
-        return Ok(EtcdOperation::LargeDeletion { encoded: &own.encode_to_vec(), generation, disk_bytes }.command());
+        let encoded = &own.encode_to_vec();
+        return Ok(EtcdOperation::LargeDeletion { encoded, generation, disk_bytes }.command_in(session));
     }
-    Ok(EncodedCommand::etcd(own, generation))
+    Ok(EncodedCommand::etcd_in(session, own, generation))
 }
 
 /// Returns the keyspace's generation in the newest local catalog. Fails while a restore or another cluster writes the

@@ -16,7 +16,7 @@ use kv_proto::pb::etcd::shard::{Call, Refusal, Reply};
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{
-    EtcdRequest, EtcdResponse, ReleaseSnapshotRequest, RequestHeader, SnapshotPin, TakeSnapshotRequest,
+    EtcdRequest, EtcdResponse, ReleaseSnapshotRequest, RequestHeader, Session, SnapshotPin, TakeSnapshotRequest,
 };
 use tokio::time::Instant;
 
@@ -30,9 +30,10 @@ impl Server {
         caller: &Caller,
         keyspace: &str,
         call: Call,
+        session: Option<Session>,
         timeout: Duration,
     ) -> Result<Reply, ServiceError> {
-        let served = self.call(caller, request(keyspace, call, timeout), GrpcTimeout::Absent).await;
+        let served = self.call(caller, request(keyspace, call, session, timeout), GrpcTimeout::Absent).await;
         reply(served.map_err(|explained| explained.error)?.0)
     }
 
@@ -75,7 +76,7 @@ impl Server {
         timeout: Duration,
     ) -> Result<Reply, ServiceError> {
         let deadline = Instant::now() + Duration::from_millis(timeout_ms(timeout).into());
-        reply(self.execute(&request(keyspace, call, timeout), space, deadline).await?)
+        reply(self.execute(&request(keyspace, call, None, timeout), space, deadline).await?)
     }
 
     /// Changes the pin of a snapshot that [`Server::etcd_call`] has authorized.
@@ -109,8 +110,9 @@ fn timeout_ms(timeout: Duration) -> u32 {
     u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).clamp(1, TIMEOUT_MS_MAX)
 }
 
-fn request(keyspace: &str, call: Call, timeout: Duration) -> Request {
-    Request::Etcd(EtcdRequest { header: Some(header(keyspace, timeout)), call: Some(Box::new(call)) })
+fn request(keyspace: &str, call: Call, session: Option<Session>, timeout: Duration) -> Request {
+    let header = Some(RequestHeader { session, ..header(keyspace, timeout) });
+    Request::Etcd(EtcdRequest { header, call: Some(Box::new(call)) })
 }
 
 fn reply(response: Response) -> Result<Reply, ServiceError> {
