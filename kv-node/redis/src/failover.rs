@@ -1,11 +1,12 @@
-//! Failover for Sentinel clients. Every available node names itself as the primary, so nodes need not agree, and a
-//! sentinel cannot know which node a client uses. It therefore announces the failure of any node, with the primary that
-//! it would name itself.
+//! Failover for Sentinel clients. Every node accepts writes, so nodes need not agree on a primary. Each names a peer,
+//! because some clients never give up their first sentinel, which must therefore outlive their primary. A sentinel cannot
+//! know which node a client uses, so it announces the failure of any node, with the primary that it names.
 //!
 //! Invariants:
 //! - Events go to local subscribers only. Clients subscribe at several nodes, and each node reports its own view.
-//! - A node polls its peers only while it has a subscriber to the events, or is asked for the primary while it is not
-//!   available. Both share their polls, so a peer gets fewer polls than heartbeats with the default settings.
+//! - Replies and events name the same peer until it fails. go-redis closes its connections whenever the address changes.
+//! - A node polls its peers only while it has a subscriber to the events, or is asked for the primary. Both share their
+//!   polls, so a peer gets fewer polls than heartbeats with the default settings.
 //!
 //! Not here: the SENTINEL commands (`commands::sentinel`); when a node counts as failed (`detector`).
 
@@ -22,7 +23,7 @@ use kv_proto::pb::redis::v1::{RelayRequest, RelayResponse};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::detector::{Detector, Observation, Observations, primary};
+use self::detector::{Detector, Observation, Observations, Primary, choose_peer};
 pub(crate) use self::events::Address;
 use self::events::{CHANNELS, Event};
 use crate::channels::Channels;
@@ -30,7 +31,7 @@ use crate::client::SubscriptionKind;
 use crate::node::{Availability, Node};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A slower peer is not named as the primary, but has not failed while it is reachable.
+/// A slower peer does not become the primary, but has not failed while it is reachable.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long announced failures are remembered without a subscriber. ioredis subscribes again after each event, and
 /// would otherwise get the same event forever.
@@ -59,8 +60,31 @@ struct Settings {
 #[derive(Default)]
 struct State {
     detector: Detector,
+    /// The peer that the last reply or event named.
+    named: Option<Primary>,
+    /// Whether a reply has named this node for lack of a peer, and no event has sent its clients on.
+    has_named_itself: bool,
     is_monitoring: bool,
     stopped_at: Option<Instant>,
+}
+
+impl State {
+    /// Returns the events that follow from a round of observations, which includes this node.
+    fn observe(&mut self, Settings { node: own, address, .. }: &Settings, observations: &Observations) -> Vec<Event> {
+        let peer = choose_peer(*own, self.named.as_ref(), observations);
+        let mut events = self.detector.observe(*own, observations, peer.as_ref());
+        if let Some((peer, address)) = peer.as_ref().zip(address.as_ref())
+            && std::mem::take(&mut self.has_named_itself)
+        {
+            events.push(Event::Moved { address: address.clone(), primary: peer.address.clone() });
+        }
+        // A brief stall causes no event, so it must not change later replies either.
+        if !events.is_empty() {
+            self.has_named_itself |= peer.is_none();
+            self.named = peer;
+        }
+        events
+    }
 }
 
 impl Failover {
@@ -94,30 +118,51 @@ impl Failover {
         }
     }
 
+    /// Returns the peers that are worth a poll. All others count as silent.
+    fn live_peers(&self) -> impl Iterator<Item = u64> {
+        self.node.reachable_nodes().into_iter().filter(|peer| self.node.is_in_service(*peer))
+    }
+
     async fn poll_peers(&self) -> Observations {
         let poll = |peer| async move {
-            let response = timeout(POLL_TIMEOUT, self.node.relay(peer, RelayRequest::default())).await;
-            (peer, response.ok().flatten().map_or(Observation::Reachable, |response| Observation::from(&response)))
+            let observation = match timeout(POLL_TIMEOUT, self.node.relay(peer, RelayRequest::default())).await {
+                Ok(response) => response.as_ref().map_or(Observation::Reachable, Observation::from),
+                Err(_) => Observation::Slow,
+            };
+            (peer, observation)
         };
-        join_all(self.node.reachable_nodes().into_iter().map(poll)).await.into_iter().collect()
+        let polls: Vec<_> = self.live_peers().map(poll).collect();
+        join_all(polls).await.into_iter().collect()
     }
 
     /// Polls the peers, unless a poll has ended within [`POLL_INTERVAL`].
     async fn recent_poll(&self) -> Observations {
         let mut latest = self.latest_poll.lock().await;
         if let Some((_, peers)) = latest.as_ref().filter(|(ended, _)| ended.elapsed() < POLL_INTERVAL) {
-            let still_reachable = self.node.reachable_nodes().into_iter();
-            return still_reachable.filter_map(|peer| Some((peer, peers.get(&peer)?.clone()))).collect();
+            return self.live_peers().filter_map(|peer| Some((peer, peers.get(&peer)?.clone()))).collect();
         }
         let peers = self.poll_peers().await;
         *latest = Some((Instant::now(), peers.clone()));
         peers
     }
 
-    /// Returns the ID and address of the peer to which this node sends clients while it is not available itself.
-    pub(crate) async fn available_peer(&self) -> Option<(u64, Address)> {
+    /// Chooses the peer that replies name, from a recent poll.
+    pub(crate) async fn update_named_peer(&self) {
         let peers = self.recent_poll().await;
-        primary(self.settings().node, &peers).map(|(node, address)| (node, address.clone()))
+        let own = self.settings().node;
+        let mut state = self.state.lock();
+        state.named = choose_peer(own, state.named.as_ref(), &peers);
+    }
+
+    /// Returns the ID and address of the peer that this node has last named, unless that peer is known to have failed.
+    pub(crate) fn named_peer(&self) -> Option<(u64, Address)> {
+        let Primary { node, address } = self.state.lock().named.clone()?;
+        self.node.is_in_service(node).then_some((node, address))
+    }
+
+    /// Records that a reply names this node, so that subscribers are sent to a peer as soon as one is available.
+    pub(crate) fn note_named_itself(&self) {
+        self.state.lock().has_named_itself = true;
     }
 
     /// Returns whether the caller must now run [`Self::monitor`]. Call it after a client has subscribed.
@@ -138,7 +183,7 @@ impl Failover {
     pub(crate) async fn monitor(&self, channels: &Channels) {
         loop {
             let observations = self.observe().await;
-            let events = self.state.lock().detector.observe(self.settings().node, &observations);
+            let events = self.state.lock().observe(self.settings(), &observations);
             events.iter().for_each(|event| self.announce(channels, event));
             sleep(POLL_INTERVAL).await;
             let mut state = self.state.lock();
@@ -170,9 +215,9 @@ impl Failover {
         let Settings { node, address, .. } = self.settings();
         // A recent poll may name a peer that is stopping too, and no later event would correct that.
         let peers = self.poll_peers().await;
-        let Some((_, primary)) = primary(*node, &peers) else { return };
+        let Some(primary) = choose_peer(*node, self.state.lock().named.as_ref(), &peers) else { return };
         if self.state.lock().detector.leave(*node) {
-            self.announce(channels, &Event::Failed { address: address.clone(), primary: primary.clone() });
+            self.announce(channels, &Event::Failed { address: address.clone(), primary: primary.address });
             sleep(SHUTDOWN_DELAY).await;
         }
     }

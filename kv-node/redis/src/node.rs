@@ -137,6 +137,21 @@ pub trait Node: Send + Sync {
     /// Returns the other nodes that are currently reachable.
     fn reachable_nodes(&self) -> Vec<u64>;
 
+    /// Returns false for a peer that has just stopped, or that is out of service, as with a hung disk.
+    fn is_in_service(&self, _node: u64) -> bool {
+        true
+    }
+
+    /// Returns whether this node cannot connect to its peers, although they reach it. Its clients must use another node.
+    fn is_cut_off(&self) -> bool {
+        false
+    }
+
+    /// Returns whether a shard is known to lack a leader or a quorum.
+    fn is_leaderless(&self, _shard: ShardId) -> bool {
+        false
+    }
+
     /// Returns the other nodes that are reachable or were a few seconds ago, because either side may only have stalled.
     fn recently_reachable(&self) -> Vec<u64>;
 

@@ -90,7 +90,12 @@ impl Feeds {
         let leader = replica.watch_leader();
         self.tasks.spawn_boxed(async move {
             // After a panic too, the watches continue from their positions with a new feed.
-            let _ = contain_future(Scope::Job, own.run(leader, &feeds.stop)).await;
+            tokio::select! {
+                biased;
+                _ = contain_future(Scope::Job, own.run(leader, &feeds.stop)) => {}
+                // The replica receives no more changes, so its watches continue at another node.
+                () = feeds.shared.locator.bypassed(shard) => {}
+            }
             own.end();
             let mut all = feeds.feeds.lock();
             if all.get(&shard).is_some_and(|feed| Arc::ptr_eq(feed, &own)) {

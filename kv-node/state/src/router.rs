@@ -126,9 +126,10 @@ pub enum Liveness {
     Up,
     /// Its heartbeats have recently stopped, or this node has just started or stalled.
     Silent,
-    /// Its connections have recently closed, and cannot be reopened.
+    /// Its connections have recently closed and cannot be reopened, or it is out of service and can be replaced.
     Suspected,
-    /// It has not been heard for longer than an election takes. If it still leads, other nodes probably reach it.
+    /// It has not been heard for longer than an election takes, or this node cannot connect to it. If it still leads,
+    /// other nodes probably reach it.
     Down,
 }
 

@@ -96,7 +96,7 @@ impl RecipeClient {
         loop {
             match self.read(ranges.clone(), charge).await {
                 Err(error) if error.is_transient() && !matches!(error, Error::NoLeader | Error::CutOff) => {
-                    sleep(BACKOFF_MAX).await
+                    sleep(BACKOFF_MAX).await;
                 }
                 result => return result,
             }

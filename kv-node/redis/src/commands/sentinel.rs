@@ -1,5 +1,5 @@
-//! The read-only SENTINEL commands. Every node accepts writes, so each acts as a sentinel that names itself as the
-//! primary while it is available, and otherwise a peer. A client finds a live node by trying the sentinels in its
+//! The read-only SENTINEL commands. Every node accepts writes, so each acts as a sentinel that names an available
+//! peer as the primary, and itself only if there is none. A client finds a live node by trying the sentinels in its
 //! configuration.
 //!
 //! Not here: the events that move connected clients (`failover`).
@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_resp::Reply;
 use kv_values::args::Args;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::Handler::Now;
 use super::cluster::id;
@@ -23,7 +23,7 @@ use crate::session::{FrontendState, Session};
 
 commands! { "server":
     "sentinel|get-master-addr-by-name" 3 User => later!(address),
-        "name", "Returns the primary's address: this node's if it is available, or else a peer's, or null.";
+        "name", "Returns the primary's address: an available peer's, or else this node's, or null.";
     "sentinel|get-primary-addr-by-name" 3 User => later!(address), "name", "Same as SENTINEL GET-MASTER-ADDR-BY-NAME.";
     "sentinel|masters" 2 User => later!(primaries),
         "", "Describes the primary of each name in the setting redis_sentinel_names.";
@@ -38,6 +38,8 @@ commands! { "server":
     "sentinel|help" 2 User => Now(help), "", "Lists the subcommands of SENTINEL.";
 }
 
+/// How long a reply waits for the poll that confirms the named peer. Clients often give a sentinel only 100 ms.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(50);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 const UNKNOWN_NAME: Failure = error("ERR No such master with that name: add it to the setting redis_sentinel_names");
 
@@ -64,12 +66,17 @@ struct Primary {
 }
 
 async fn find_primary(Session { shared, client }: &Session, node_info: &NodeInfo) -> Primary {
-    let availability = shared.node.availability();
-    if availability != Availability::Available
-        && let Some((node, address)) = shared.failover.available_peer().await
-    {
+    let state = Arc::clone(shared);
+    // The task finishes a slow poll after the reply, for the next one.
+    let mut update = shared.tasks.spawn(async move { state.failover.update_named_peer().await });
+    if timeout(CONFIRMATION_TIMEOUT, &mut update).await.is_err() && shared.failover.named_peer().is_none() {
+        let _ = update.await;
+    }
+    if let Some((node, address)) = shared.failover.named_peer() {
         return Primary { address, run_id: id(node), is_down: false };
     }
+    shared.failover.note_named_itself();
+    let availability = shared.node.availability();
     Primary {
         address: Address::new(client.local, &node_info.host),
         run_id: format!("{:040x}", shared.run),

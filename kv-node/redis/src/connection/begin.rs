@@ -1,11 +1,13 @@
 //! Starts a parsed Redis request: determines which earlier commands it must wait for, checks permissions, and
 //! dispatches it.
 
+use std::collections::BTreeSet;
+use std::iter::once;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use kv_proto::slot::Slot;
+use kv_proto::slot::{SLOTS, Slot};
 use kv_resp::Reply;
 use kv_values::round::Lookups;
 use kv_values::spec::Effect;
@@ -160,9 +162,16 @@ impl Connection {
             Handler::Exec if self.transaction.is_plain() => {
                 let only_reads =
                     self.transaction.run_by(command).all(|(queued, _)| queued.spec.effect == Effect::Reads);
-                self.pipeline.dependency(self.queue_id(self.transaction.first_key()), only_reads)
+                let keys = self.transaction.run_by(command).flat_map(|(queued, words)| queued.spec.keys.iter(words));
+                let queue_id = self.detour(keys).unwrap_or_else(|| self.queue_id(self.transaction.first_key()));
+                self.pipeline.dependency(queue_id, only_reads)
             }
             Handler::Job | Handler::Watch if self.is_plain(command, words) => {
+                if words.len() > 2
+                    && let Some(queue_id) = self.detour(command.spec.keys.iter(words))
+                {
+                    return self.pipeline.dependency(queue_id, command.spec.effect == Effect::Reads);
+                }
                 if let Some(queue_id) = self.group_queue(command, words) {
                     return Dependency::Job(queue_id);
                 }
@@ -181,6 +190,22 @@ impl Connection {
             | Handler::Reset
             | Handler::Quit => Dependency::Alone,
         }
+    }
+
+    /// Returns the cross-shard queue for a job whose later keys are in a shard without a leader. In the queue of its first
+    /// key, the job would hold up the commands that need only that shard.
+    fn detour<'k>(&self, mut keys: impl Iterator<Item = &'k Bytes>) -> Option<ShardQueueId> {
+        let first = keys.next()?;
+        let second = keys.next()?;
+        let shared = &self.session.shared;
+        let shard_of = |key| shared.queue_id(self.settings.database, Some(key)).shard.id();
+        let own = shard_of(first)?;
+        if shared.node.slots_of(own) == (0..SLOTS) {
+            return None;
+        }
+        let others: BTreeSet<_> = once(second).chain(keys).filter_map(shard_of).filter(|shard| *shard != own).collect();
+        let is_blocked = others.into_iter().any(|shard| shared.node.is_leaderless(shard));
+        is_blocked.then(|| shared.node.cross_shard_queue(self.settings.database)).flatten()
     }
 
     /// Returns whether the command is a single job in a shard queue, with no special handling.

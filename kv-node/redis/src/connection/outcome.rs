@@ -77,6 +77,11 @@ impl Connection {
         if request.is_muted || request.command.is_some_and(|command| matches!(command.spec.name, "auth" | "hello")) {
             return Reply::Error(text);
         }
+        // Most clients choose another node only when their connection ends.
+        if text.starts_with("LOADING") && self.in_flight.is_empty() && self.session.shared.node.is_cut_off() {
+            self.session.client.state.lock().settings.is_quitting = true;
+            self.settings.is_quitting = true;
+        }
         let database = self.settings.database;
         let is_writing = self.in_flight.iter().any(|later| later.may_write);
         let is_standby = self.session.shared.node.is_standby(database);

@@ -21,8 +21,10 @@ pub(super) enum Observation {
     Available(Address),
     /// It responds, but is not ready, drains or is cut off from the majority.
     Unavailable(Address),
-    /// It sends heartbeats, but its state is unknown: it is slow, has an older build, or has no address to offer.
+    /// It sends heartbeats, but the poll has failed, or it has an older build or no address to offer.
     Reachable,
+    /// It sends heartbeats, but has not responded in time.
+    Slow,
     Silent,
 }
 
@@ -41,13 +43,26 @@ impl From<&RelayResponse> for Observation {
     }
 }
 
-/// Returns the node that `own` names as the primary: itself, or else the next available node in the order of IDs.
-/// Replies and events must agree on it, because go-redis closes its connections whenever the address changes.
-pub(super) fn primary(own: u64, observations: &Observations) -> Option<(u64, &Address)> {
-    observations.range(own..).chain(observations.range(..own)).find_map(|(node, observation)| match observation {
-        Observation::Available(address) => Some((*node, address)),
-        Observation::Unavailable(_) | Observation::Reachable | Observation::Silent => None,
-    })
+/// A peer that this node names as the primary.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Primary {
+    pub(super) node: u64,
+    pub(super) address: Address,
+}
+
+/// Returns the peer that `own` names as the primary: the one that it has `named` before, unless that has failed, or else
+/// the next available one in the order of IDs. That order spreads the clients of different sentinels over the nodes.
+pub(super) fn choose_peer(own: u64, named: Option<&Primary>, observations: &Observations) -> Option<Primary> {
+    let available = |node: u64| {
+        let Observation::Available(address) = observations.get(&node)? else { return None };
+        Some(Primary { node, address: address.clone() })
+    };
+    let kept = named.and_then(|named| {
+        let is_slow = observations.get(&named.node) == Some(&Observation::Slow);
+        if is_slow { Some(named.clone()) } else { available(named.node) }
+    });
+    let peers = observations.range(own..).chain(observations.range(..own)).map(|(node, _)| *node);
+    kept.or_else(|| peers.filter(|node| *node != own).find_map(available))
 }
 
 /// The state of a node as subscribers know it, from best to worst.
@@ -71,14 +86,19 @@ struct History {
 pub(super) struct Detector(BTreeMap<u64, History>);
 
 impl Detector {
-    /// Returns the events that follow from a round. `observations` includes `own`.
-    pub(super) fn observe(&mut self, own: u64, observations: &Observations) -> Vec<Event> {
+    /// Returns the events that follow from a round. `observations` includes `own`, which is the primary only if it
+    /// has no `peer` to name.
+    pub(super) fn observe(&mut self, own: u64, observations: &Observations, peer: Option<&Primary>) -> Vec<Event> {
         // Clients may already use any node of the first round, but none that appears later.
         let announced = if self.0.is_empty() { Health::Available } else { Health::Unavailable };
         for node in observations.keys() {
             self.0.entry(*node).or_insert(History { announced, ..History::default() });
         }
-        let Some((_, primary)) = primary(own, observations) else { return Vec::new() };
+        let ((Some(Primary { address: primary, .. }), _) | (None, Some(Observation::Available(primary)))) =
+            (peer, observations.get(&own))
+        else {
+            return Vec::new();
+        };
         let mut events = Vec::new();
         self.0.retain(|node, history| {
             let observation = observations.get(node);
@@ -103,7 +123,7 @@ impl History {
         let health = match observation {
             Observation::Available(_) => Health::Available,
             Observation::Unavailable(_) => Health::Unavailable,
-            Observation::Reachable => self.announced.min(Health::Unavailable),
+            Observation::Reachable | Observation::Slow => self.announced.min(Health::Unavailable),
             Observation::Silent => Health::Silent,
         };
         if health > self.announced && self.failed_rounds + 1 < FAILED_ROUNDS {

@@ -53,6 +53,8 @@ impl fmt::Display for Address {
 pub(super) enum Event {
     /// The clients of the node at `address` must move to `primary`.
     Failed { address: Option<Address>, primary: Address },
+    /// This node, at `address`, has had to name itself, and now names a peer again.
+    Moved { address: Address, primary: Address },
     /// A peer has become available. Lettuce then subscribes at the sentinels that it could not reach before.
     Joined { node: u64, address: Address, primary: Address },
 }
@@ -68,6 +70,9 @@ impl Event {
                     (OBJECTIVELY_DOWN, format!("master {name} {old} #quorum 1/1")),
                     (SWITCH, format!("{name} {old} {}", primary.words())),
                 ]
+            }
+            Self::Moved { address, primary } => {
+                vec![(SWITCH, format!("{name} {} {}", address.words(), primary.words()))]
             }
             Self::Joined { node, address, primary } => {
                 vec![(NEW_SENTINEL, format!("sentinel {node:040x} {} @ {name} {}", address.words(), primary.words()))]

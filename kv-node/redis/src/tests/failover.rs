@@ -35,7 +35,9 @@ async fn a_pattern_subscriber_learns_that_a_peer_has_failed_and_returned() {
     client.expect("[pmessage * +switch-master mymaster 127.0.0.1 2 127.0.0.1 1]").await;
     assert_no_event(&mut client).await;
     cluster.world.dead_node.store(0, SeqCst);
-    client.expect("[pmessage * +sentinel sentinel 0..02 127.0.0.1 2 @ mymaster 127.0.0.1 1]").await;
+    client.expect("[pmessage * +sentinel sentinel 0..02 127.0.0.1 2 @ mymaster 127.0.0.1 2]").await;
+    client.expect("[pmessage * +switch-master mymaster 127.0.0.1 1 127.0.0.1 2]").await;
+    assert_no_event(&mut client).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -64,7 +66,6 @@ async fn a_draining_node_names_a_peer_if_one_is_available() {
 #[tokio::test(start_paused = true)]
 async fn commands_share_a_poll_until_it_is_outdated() {
     let cluster = Cluster::new();
-    cluster.world.draining_node.store(1, SeqCst);
     let mut clients = [(); 5].map(|()| cluster.client(1));
     for polls in 1..=2 {
         for client in &mut clients {

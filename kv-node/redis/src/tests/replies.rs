@@ -113,10 +113,12 @@ async fn the_keys_of_a_slot_are_counted_and_listed() {
 }
 
 #[tokio::test]
-async fn a_node_names_itself_to_sentinel_clients_only_while_it_is_ready() {
+async fn a_node_names_a_peer_to_sentinel_clients_or_itself_while_it_is_ready() {
     let cluster = Cluster::new();
     let mut client = cluster.client(1);
     let commands = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster; SENTINEL MASTERS; SENTINEL CKQUORUM mymaster";
+    client.check(commands, "[127.0.0.1 2]; [[name mymaster ip 127.0.0.1 port 2 .. flags master ..]]; OK").await;
+    cluster.world.dead_node.store(2, SeqCst);
     client.check(commands, "[127.0.0.1 1]; [[name mymaster ip 127.0.0.1 port 1 .. flags master ..]]; OK").await;
     client.check("SENTINEL REPLICAS mymaster; SENTINEL MASTER other", "[]; ERR ..redis_sentinel_names").await;
     cluster.world.is_silent.store(true, SeqCst);

@@ -21,10 +21,11 @@ pub(super) fn election_timeout(shared: &NodeShared) -> Duration {
 pub(crate) fn leadership(shared: &NodeShared, shard: &ShardInfo) -> Leadership {
     let own = shared.node();
     let transport = shared.host.context().transport();
-    let of_replica = shared.host.replica(shard.id()).and_then(|replica| replica.leader()).map(|leader| leader.node);
+    let of_replica =
+        shared.locator.current_replica(shard.id()).and_then(|replica| replica.leader()).map(|leader| leader.node);
     let leader = of_replica.or_else(|| shared.leaders.leader(shard.id()).map(|leader| leader.node));
     let is_alive = |node: NodeId| transport.alive(node);
-    if leader.is_some_and(is_alive) && no_quorum(shard, own, is_alive).is_none() {
+    if leader.is_some_and(|leader| shared.locator.is_up(leader)) && no_quorum(shard, own, is_alive).is_none() {
         return Leadership::Present;
     }
     // A member of etcd gives its leader up within two election timeouts.

@@ -371,7 +371,7 @@ impl Database {
 
     /// Returns this node's replica of the shard that owns an encoded key.
     pub(super) fn replica_of(&self, encoded: &Bytes) -> Option<Arc<Replica>> {
-        self.server.shared().host.replica(self.shard_of(encoded)?)
+        self.server.shared().locator.current_replica(self.shard_of(encoded)?)
     }
 
     /// Boxes the future, so that the whole request path is not compiled into each caller.

@@ -180,6 +180,14 @@ impl Node for NodeAdapter {
         view.members().map(|node| node.node_id).filter(is_heard).collect()
     }
 
+    fn is_in_service(&self, node: u64) -> bool {
+        self.redis.shared().locator.is_up(NodeId(node))
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.redis.shared().locator.is_cut_off()
+    }
+
     fn recently_reachable(&self) -> Vec<u64> {
         let shared = self.redis.shared();
         let view = self.redis.shared().view.load();
@@ -190,6 +198,10 @@ impl Node for NodeAdapter {
     }
 
     async fn relay(&self, node: u64, request: RelayRequest) -> Option<RelayResponse> {
+        // Every PUBLISH would otherwise wait for the timeout, for as long as the node sends heartbeats.
+        if self.redis.shared().locator.is_unreachable(NodeId(node)) {
+            return None;
+        }
         let peers = &self.redis.shared().peers;
         let asked = async {
             let channel = peers.channel(&peers.address(NodeId(node)).ok()?, STATUS_TIMEOUT).await.ok()?;
@@ -236,6 +248,11 @@ impl Node for NodeAdapter {
             // A node learns the leader of a shard that it does not host only when it uses that shard.
             None => shard.nodes().any(|node| node == shared.node() || !locator.is_up(node)),
         })
+    }
+
+    fn is_leaderless(&self, shard: ShardId) -> bool {
+        let shared = self.redis.shared();
+        shared.view.load().shard(shard).is_some_and(|shard| shared.locator.lacks_leader(shard))
     }
 
     fn databases(&self) -> Vec<u32> {

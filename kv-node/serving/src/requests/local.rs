@@ -135,7 +135,14 @@ impl Call<'_> {
         if !matches!(mode, ReadMode::Stale { max_staleness: None } | ReadMode::Snapshot { .. }) {
             self.shared.check_reads(self.shard, self.replica)?;
         }
-        let view = match timeout_at(self.deadline, self.replica.read(mode)).await {
+        let may_lag = matches!(mode, ReadMode::Stale { max_staleness: Some(_) } | ReadMode::Snapshot { .. });
+        let read = if may_lag {
+            // Boxed to keep the future small for all other reads.
+            timeout_at(self.deadline, Box::pin(self.shared.locator.read_unless_bypassed(self.replica, mode))).await
+        } else {
+            timeout_at(self.deadline, self.replica.read(mode)).await
+        };
+        let view = match read {
             Ok(Ok(view)) => view,
             Ok(Err(error)) => return Err(errors::read(error, &self.routing(), self.shard, asked(at))),
             Err(_) => return Err(errors::deadline("read", Outcome::NotApplied)),

@@ -354,7 +354,7 @@ impl Watcher {
         let unavailable = |why: &str| not_ready(why, OPEN_BACKOFF);
         let shard = view.shard_of_key(keys.start()).ok_or_else(|| unavailable("no shard holds the keys yet"))?;
         let range = keys.intersection(&shard.range).ok_or_else(|| unavailable("its shards are changing"))?;
-        let replica = shared.host.replica(shard.id()).filter(|replica| {
+        let replica = shared.locator.current_replica(shard.id()).filter(|replica| {
             let is_sound = !replica.is_quarantined() && !replica.is_frozen();
             is_sound && replica.leader().is_some() && (replica.is_leader() || replica.has_data())
         });
@@ -362,7 +362,7 @@ impl Watcher {
         let others = shard.nodes().filter(|node| *node != shared.node());
         let mut others: Vec<(NodeId, &str)> = others.filter_map(|node| Some((node, view.address(node)?))).collect();
         let leader = shared.leaders.leader(shard.id()).map(|leader| leader.node);
-        others.sort_by_key(|(node, _)| Some(*node) != leader);
+        others.sort_by_cached_key(|(node, _)| (!shared.locator.is_up(*node), Some(*node) != leader));
         // Try this node first, then the others in rotation. A forwarded watch is never forwarded again.
         let own = usize::from(replica.is_some());
         let turn = if self.header.hops > 0 { 0 } else { tries.checked_rem(others.len() + own).unwrap_or(0) };
@@ -388,7 +388,7 @@ impl Watcher {
                 Box::pin(shared.announce_followed(shard.id(), leader.node)).await;
             }
             let after = self.options.committed_after;
-            let read = replica.read(self.start_mode());
+            let read = shared.locator.read_unless_bypassed(&replica, self.start_mode());
             let read = tokio::time::timeout(OPEN_TIMEOUT, read).await.map_err(|_| no_leader(shard))?;
             let mut read = read.map_err(|error| errors::read(error, &shared.routing(&view), shard, after.0))?;
             if matches!(self.start_mode(), ReadMode::Stale { .. })

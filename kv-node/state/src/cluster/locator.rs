@@ -4,6 +4,9 @@
 //! A held request continues as soon as the local replica learns of a leader. A node without a replica forwards the request
 //! to a node with one, which holds it.
 //!
+//! A node that is out of service still sends heartbeats, but its replicas fall behind. Requests **bypass** them wherever a
+//! quorum of fit voters remains: other nodes wait for a new leader, and the node itself forwards as if it had no replica.
+//!
 //! Invariants:
 //! - a request is held for at most [`LeaderLocator::hold_timeout`], and never beyond its deadline;
 //! - held requests keep their memory charges, and fill at most half of a stream, so other shards' requests pass them;
@@ -19,15 +22,17 @@ use arc_swap::ArcSwap;
 use kv_node_base::config::Config;
 use kv_node_catalog::{CatalogView, Leaders, ShardInfo};
 use kv_proto::ids::{NodeId, ShardId};
+use kv_proto::pb::admin::v1::UnfitCause;
 use kv_proto::pb::v1::RequestHeader;
-use kv_raft::replica::Replica;
-use kv_raft::transport::Alive;
+use kv_raft::data_engine::ReadView;
+use kv_raft::replica::{ReadError, ReadMode, Replica};
+use kv_raft::transport::{Alive, FitnessByNode};
 use kv_raft::types::LeaderInfo;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::cluster::host::Host;
-use crate::router::{Liveness, LocalLeadership, Observations, ReplicaRequirement, RoutePlan, RoutingState};
+use crate::router::{Liveness, LocalLeadership, Observations, ReplicaRequirement, RoutePlan, RoutingState, has_quorum};
 
 /// The hold timeout, in election timeouts: one for the leader's lease, one for the election timer, and one to spare.
 const HELD_ELECTION_TIMEOUTS: u32 = 3;
@@ -91,6 +96,7 @@ struct RouteEvents {
     leader: Option<watch::Receiver<Option<LeaderInfo>>>,
     suspects: watch::Receiver<()>,
     alive: watch::Receiver<Alive>,
+    fitness: watch::Receiver<FitnessByNode>,
 }
 
 impl RouteEvents {
@@ -101,6 +107,7 @@ impl RouteEvents {
             Some(()) = leader => {}
             Ok(()) = self.suspects.changed() => {}
             Ok(()) = self.alive.changed() => {}
+            Ok(()) = self.fitness.changed() => {}
             else => pending().await,
         }
     }
@@ -137,9 +144,47 @@ impl LeaderLocator {
     /// Returns the shard's leader as far as this node knows. It may have failed.
     #[must_use]
     pub fn known_leader(&self, shard: ShardId) -> Option<NodeId> {
-        match self.host.replica(shard) {
+        match self.current_replica(shard) {
             Some(replica) => replica.leader().map(|leader| leader.node),
             None => self.leaders.leader(shard).map(|leader| leader.node),
+        }
+    }
+
+    /// Returns whether a shard is known to have no leader or no quorum.
+    #[must_use]
+    pub fn lacks_leader(&self, shard: &ShardInfo) -> bool {
+        let is_unled = match self.known_leader(shard.id()) {
+            Some(leader) => self.liveness_in(shard.id(), leader) != Liveness::Up,
+            // A node learns the leader of a shard that it does not host only when it uses that shard.
+            None => self.current_replica(shard.id()).is_some(),
+        };
+        is_unled || !has_quorum(shard, |node| self.liveness(node) == Liveness::Up)
+    }
+
+    /// Returns this node's replica of a shard, unless requests bypass it.
+    #[must_use]
+    pub fn current_replica(&self, shard: ShardId) -> Option<Arc<Replica>> {
+        self.host.replica(shard).filter(|_| !self.bypasses(shard, self.own()))
+    }
+
+    /// Completes once requests bypass this node's replica of a shard.
+    pub async fn bypassed(&self, shard: ShardId) {
+        let mut fitness = self.host.context().transport().watch_fitness();
+        while !self.bypasses(shard, self.own()) {
+            if self.is_out_of_service(self.own()) {
+                sleep(RECHECK_INTERVAL).await;
+            } else if fitness.changed().await.is_err() {
+                pending::<()>().await;
+            }
+        }
+    }
+
+    /// Makes a read that may wait for a follower to apply entries, which a bypassed replica would never do.
+    pub async fn read_unless_bypassed(&self, replica: &Replica, mode: ReadMode) -> Result<ReadView, ReadError> {
+        tokio::select! {
+            biased;
+            read = replica.read(mode) => read,
+            () = self.bypassed(replica.shard()) => Err(ReadError::NotLeader { leader: None }),
         }
     }
 
@@ -151,16 +196,52 @@ impl LeaderLocator {
     /// Returns whether requests and clients may be sent to a node.
     #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
-        self.liveness(node) == Liveness::Up
+        self.liveness(node) == Liveness::Up && !self.is_out_of_service(node)
     }
 
     /// Returns whether a node has not been heard for longer than an election takes.
     #[must_use]
     pub fn is_down(&self, node: NodeId) -> bool {
-        self.liveness(node) == Liveness::Down
+        self.heartbeat_liveness(node) == Liveness::Down
+    }
+
+    /// Returns whether this node cannot connect to a peer whose heartbeats it receives.
+    #[must_use]
+    pub fn is_unreachable(&self, node: NodeId) -> bool {
+        let transport = self.host.context().transport();
+        transport.fitness(node).is_one_way && !transport.peers().iter().any(|peer| peer.node == node && peer.connected)
+    }
+
+    /// Returns whether this node cannot connect to most peers, although they reach it. It cannot forward requests, so its
+    /// clients must move.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        self.host.context().transport().fitness(self.own()).cause == Some(UnfitCause::NoOutboundLinks)
+    }
+
+    fn own(&self) -> NodeId {
+        self.host.context().transport().node()
+    }
+
+    fn is_out_of_service(&self, node: NodeId) -> bool {
+        self.host.context().transport().fitness(node).is_out_of_service()
+    }
+
+    fn bypasses(&self, shard: ShardId, node: NodeId) -> bool {
+        self.is_out_of_service(node)
+            && self.view.load().shard(shard).is_some_and(|shard| has_quorum(shard, |voter| self.is_up(voter)))
+    }
+
+    /// Returns the state of a node for the requests of one shard. A bypassed leader is about to be replaced.
+    fn liveness_in(&self, shard: ShardId, node: NodeId) -> Liveness {
+        if self.bypasses(shard, node) { Liveness::Suspected } else { self.liveness(node) }
     }
 
     fn liveness(&self, node: NodeId) -> Liveness {
+        if self.is_unreachable(node) { Liveness::Down } else { self.heartbeat_liveness(node) }
+    }
+
+    fn heartbeat_liveness(&self, node: NodeId) -> Liveness {
         let transport = self.host.context().transport();
         let own = transport.node();
         // A removed node gets no heartbeats, but still forwards requests.
@@ -193,14 +274,18 @@ impl LeaderLocator {
             let leads = leader.is_some_and(|leader| leader.replica == replica.replica());
             LocalLeadership { leads, leader: leader.map(|leader| leader.node) }
         });
-        routing.plan(header, shard, need, Observations { hosted, tried, liveness: &|node| self.liveness(node) })
+        // A leader that is out of service gives up its shard, so a leader's first attempt needs no check.
+        let hosted =
+            hosted.filter(|hosted| hosted.leads && tried.is_empty() || !self.bypasses(shard.id(), routing.node));
+        let liveness = &|node| self.liveness_in(shard.id(), node);
+        routing.plan(header, shard, need, Observations { hosted, tried, liveness })
     }
 
     fn plan_for_leader(&self, header: &RequestHeader, shard: &ShardInfo, tried: &[NodeId]) -> RoutePlan {
         let view = self.view.load();
         let node = self.host.context().transport().node();
         let routing = RoutingState { view: &view, leaders: &self.leaders, node };
-        let replica = self.host.replica(shard.id());
+        let replica = self.current_replica(shard.id());
         self.plan(&routing, header, shard, ReplicaRequirement::Leader, replica.as_deref(), tried)
     }
 
@@ -254,15 +339,16 @@ impl LeaderLocator {
         loop {
             let leader = self.known_leader(shard);
             let is_led_elsewhere = leader.is_some_and(|leader| leader != node);
-            if self.is_up(node) {
-                if is_led_elsewhere && leader != first_leader && events.leader.is_some() && may_resend() {
+            let has_replica = || self.current_replica(shard).is_some();
+            if self.liveness_in(shard, node) == Liveness::Up {
+                if is_led_elsewhere && leader != first_leader && has_replica() && may_resend() {
                     sleep(HANDOVER_TIMEOUT).await;
                     if may_resend() {
                         return;
                     }
                 }
                 events.next().await;
-            } else if is_led_elsewhere || (events.leader.is_none() && may_resend()) {
+            } else if is_led_elsewhere || ((!has_replica() || self.is_unreachable(node)) && may_resend()) {
                 // A node without a replica learns of the successor soonest by sending the request to another replica.
                 return;
             } else {
@@ -274,6 +360,11 @@ impl LeaderLocator {
     fn subscribe(&self, shard: ShardId) -> RouteEvents {
         let transport = self.host.context().transport();
         let leader = self.host.replica(shard).map(|replica| replica.watch_leader());
-        RouteEvents { leader, suspects: transport.watch_suspects(), alive: transport.watch_alive() }
+        RouteEvents {
+            leader,
+            suspects: transport.watch_suspects(),
+            alive: transport.watch_alive(),
+            fitness: transport.watch_fitness(),
+        }
     }
 }

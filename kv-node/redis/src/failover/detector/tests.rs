@@ -1,5 +1,5 @@
 //! Histories as node 1 sees them. A round has a letter for each node from 1 on: `a` available, `u` unavailable,
-//! `r` reachable, `s` silent, `-` silent for long. An event is `ROUND:FAILED>PRIMARY` or `ROUND:+JOINED`.
+//! `r` reachable, `l` slow, `s` silent, `-` silent for long. An event is `ROUND:FAILED>PRIMARY` or `ROUND:+JOINED`.
 
 use super::*;
 
@@ -10,6 +10,7 @@ fn observations(round: &str) -> Observations {
             'a' => Observation::Available(address),
             'u' => Observation::Unavailable(address),
             'r' => Observation::Reachable,
+            'l' => Observation::Slow,
             's' => Observation::Silent,
             _ => return None,
         };
@@ -26,10 +27,13 @@ fn play(detector: &mut Detector, history: &str) -> String {
     });
     let mut shown = Vec::new();
     for (number, round) in (1..).zip(rounds) {
-        shown.extend(detector.observe(1, &observations(round)).into_iter().map(|event| match event {
+        let observations = observations(round);
+        let peer = choose_peer(1, None, &observations);
+        shown.extend(detector.observe(1, &observations, peer.as_ref()).into_iter().map(|event| match event {
             Event::Failed { address, primary } => {
                 format!("{number}:{}>{}", address.map_or(0, |address| address.port), primary.port)
             }
+            Event::Moved { .. } => unreachable!("the detector does not know the replies"),
             Event::Joined { node, .. } => format!("{number}:+{node}"),
         }));
     }
@@ -42,24 +46,24 @@ fn events(history: &str) -> String {
 
 #[test]
 fn a_failed_peer_is_announced_once() {
-    assert_eq!(events("aaa aar*2 aas*40 aa-*40"), "7:3>1");
-    assert_eq!(events("aaa aa-*40"), "5:3>1");
-    assert_eq!(events("aaa aau*40"), "5:3>1");
+    assert_eq!(events("aaa aar*2 aas*40 aa-*40"), "7:3>2");
+    assert_eq!(events("aaa aa-*40"), "5:3>2");
+    assert_eq!(events("aaa aau*40"), "5:3>2");
 }
 
 #[test]
 fn a_drained_peer_is_announced_again_when_it_stops() {
-    assert_eq!(events("aaa aau*4 aar aau*4 aas*9"), "5:3>1 14:3>1");
+    assert_eq!(events("aaa aau*4 aar aau*4 aas*9"), "5:3>2 14:3>2");
 }
 
 #[test]
 fn brief_stalls_and_slow_peers_cause_no_events() {
-    assert_eq!(events("aaa aas*3 aaa aas*3 aar aas*3 aaa aau*3 aaa uss*3 aaa arr*40"), "");
+    assert_eq!(events("aaa aas*3 aaa aas*3 aar aas*3 aaa aau*3 aaa uss*3 aaa arr*40 all*40"), "");
 }
 
 #[test]
 fn a_peer_that_never_reported_an_address_is_announced_but_not_named() {
-    assert_eq!(events("aas*9"), "4:0>1");
+    assert_eq!(events("aas*9"), "4:0>2");
     assert_eq!(events("arr ars*9"), "5:0>1");
     assert_eq!(events("arr urr*9"), "");
 }
@@ -72,10 +76,10 @@ fn an_unavailable_node_follows_the_failures_of_the_peers_that_it_names() {
 
 #[test]
 fn a_peer_that_returns_causes_no_switch_until_it_fails_again() {
-    assert_eq!(events("aaa aas*4 aau*9 aaa aas*4"), "5:3>1 15:+3 19:3>1");
-    assert_eq!(events("aaa aa-*9 aau*9 aaa aau*4"), "5:3>1 20:+3 24:3>1");
+    assert_eq!(events("aaa aas*4 aau*9 aaa aas*4"), "5:3>2 15:+3 19:3>2");
+    assert_eq!(events("aaa aa-*9 aau*9 aaa aau*4"), "5:3>2 20:+3 24:3>2");
     // It may have been available between two polls.
-    assert_eq!(events("aaa aas*4 aar aas*4"), "5:3>1 10:3>1");
+    assert_eq!(events("aaa aas*4 aar aas*4"), "5:3>2 10:3>2");
 }
 
 #[test]
@@ -86,7 +90,7 @@ fn a_node_that_is_cut_off_announces_nothing_even_when_it_returns() {
 #[test]
 fn a_failure_is_announced_once_some_node_is_available() {
     assert_eq!(events("aaa uuu*9 aaa"), "");
-    assert_eq!(events("aaa uus*9 uu-*9 aa-*9"), "23:3>1");
+    assert_eq!(events("aaa uus*9 uu-*9 aa-*9"), "23:3>2");
 }
 
 #[test]
@@ -105,7 +109,18 @@ fn removed_nodes_are_forgotten() {
 }
 
 #[test]
-fn unavailable_nodes_name_their_successors() {
-    let named = |own| primary(own, &observations("auau")).map(|(node, _)| node);
-    assert_eq!([1, 2, 3, 4].map(named), [1, 3, 3, 1].map(Some));
+fn a_node_names_its_next_available_peer_and_never_itself() {
+    let named = |own, round| choose_peer(own, None, &observations(round)).map(|peer| peer.node);
+    assert_eq!([1, 2, 3, 4].map(|own| named(own, "auau")), [3, 3, 1, 1].map(Some));
+    assert_eq!(named(1, "aurls"), None);
+}
+
+#[test]
+fn a_node_keeps_its_primary_until_that_fails() {
+    let mut named = None;
+    let history = ["aaa", "ala", "asa", "aaa", "aal", "aar", "aua"].map(|round| {
+        named = choose_peer(1, named.as_ref(), &observations(round));
+        named.as_ref().map(|peer| peer.node)
+    });
+    assert_eq!(history, [2, 2, 3, 3, 3, 2, 3].map(Some));
 }

@@ -125,7 +125,8 @@ impl Submitter {
             }
             let may_repeat = (!is_unknown || job_batch.name.is_some())
                 && check_current(self.shared(), queue_id.database, &job_batch.jobs).is_ok();
-            if !error.retry().helps() || !may_repeat || Instant::now() + 2 * RETRY_BACKOFF >= job_deadline.at() {
+            let is_in_vain = !error.retry().helps() || (is_leader_failure(&error) && locator.is_cut_off());
+            if is_in_vain || !may_repeat || Instant::now() + 2 * RETRY_BACKOFF >= job_deadline.at() {
                 return Err(if is_unknown { unknown(&error) } else { error });
             }
             if is_unknown && !job_batch.is_repeat {
