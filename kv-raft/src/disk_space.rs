@@ -3,8 +3,13 @@
 //!
 //! Not here: the thresholds at which a node refuses writes (kv-node, `node::disk`).
 
+pub mod account;
+
 use std::io;
 use std::path::Path;
+
+/// The limit of the [`floor`]: two segments of the Raft log.
+const FLOOR_BYTES_MAX: u64 = 32 << 20;
 
 /// The capacity and free space of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,6 +20,12 @@ pub struct Space {
     pub total: u64,
     /// Free inodes; `None` if the file system does not limit them.
     pub files: Option<u64>,
+}
+
+/// Returns the free space that not even deletions and the catalog may use.
+#[must_use]
+pub fn floor(free_min: u64) -> u64 {
+    (free_min / 8).min(FLOOR_BYTES_MAX)
 }
 
 /// Queries the file system that holds a directory.

@@ -26,7 +26,7 @@ pub(crate) enum Form<'a> {
     /// An encoded call of the etcd API.
     EtcdCall { encoded: &'a [u8], is_small: bool },
     /// A deletion of etcd keys that is ingested as files of this size.
-    LargeEtcdDeletion { disk_bytes: u64 },
+    LargeEtcdDeletion { encoded: &'a [u8], disk_bytes: u64 },
 }
 
 /// The part of a [`Form`] that the leader needs after it has encoded the command.
@@ -67,8 +67,8 @@ impl<'a> Command<'a> {
             [Operation::SetCounter { value, .. }] => Form::Counter { value },
             [Operation::DeleteRange { start, end }] => Form::RangeDeletion { start, end },
             [Operation::Etcd(EtcdOperation::Call { encoded, is_small, .. })] => Form::EtcdCall { encoded, is_small },
-            [Operation::Etcd(EtcdOperation::LargeDeletion { disk_bytes, .. })] => {
-                Form::LargeEtcdDeletion { disk_bytes }
+            [Operation::Etcd(EtcdOperation::LargeDeletion { encoded, disk_bytes, .. })] => {
+                Form::LargeEtcdDeletion { encoded, disk_bytes }
             }
             _ => Form::Write,
         }
@@ -95,11 +95,6 @@ impl<'a> Command<'a> {
     #[must_use]
     pub fn step(&self) -> Option<Step<'a>> {
         if let Form::Step(step) = self.form() { Some(step) } else { None }
-    }
-
-    /// Returns the disk space that the command needs, if it is a large deletion.
-    pub(crate) fn large_deletion_bytes(&self) -> Option<u64> {
-        if let Form::LargeEtcdDeletion { disk_bytes } = self.form() { Some(disk_bytes) } else { None }
     }
 
     /// Returns whether the command pins a snapshot. That is no form of its own, because both a write and a prepare can.

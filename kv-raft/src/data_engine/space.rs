@@ -15,6 +15,7 @@ use super::layout::range_map::Bounds;
 use super::options::Table;
 use super::{DataEngine, keys};
 use crate::disk_space;
+use crate::disk_space::account::{Claim, DiskAccount, Reservation, Shortage};
 
 /// The kinds of rows that can be large.
 pub(super) const LARGE_KINDS: [RowKind; 5] =
@@ -67,9 +68,28 @@ impl DataEngine {
         Table::ALL.into_iter().filter_map(bytes).sum()
     }
 
-    /// Returns the disk space that a compaction may count on. A flush cannot wait for space, so its share is excluded.
+    /// Returns the node's account of the disk space that deletions will fill.
+    #[must_use]
+    pub fn disk(&self) -> &DiskAccount {
+        self.store().disk()
+    }
+
+    /// Claims disk space for a deletion. Memory and a disk that cannot be measured grant every claim. Blocking.
+    pub(crate) fn claim_disk(&self, claim: Claim) -> Result<Reservation, Shortage> {
+        let measure = || if self.store().is_in_memory() { None } else { self.free_after_flush().ok() };
+        self.disk().claim(claim, || measure().unwrap_or(u64::MAX))
+    }
+
+    /// Returns the disk space that a compaction may count on, which excludes that of accepted deletions.
     pub(super) fn free_bytes(&self) -> io::Result<u64> {
-        Ok(disk_space::space(self.dir())?.free.saturating_sub(self.unflushed_bytes()))
+        Ok(self.free_after_flush()?.saturating_sub(self.disk().reserved_bytes()))
+    }
+
+    /// Returns the free disk space without the share of the next flush, which cannot wait for space.
+    fn free_after_flush(&self) -> io::Result<u64> {
+        // The memtables are read first. A flush that ends meanwhile then counts twice, instead of not at all.
+        let unflushed = self.unflushed_bytes();
+        Ok(disk_space::space(self.dir())?.free.saturating_sub(unflushed))
     }
 
     /// Returns the approximate size on disk of a replica's keys in `range`, with their old versions. Blocking.

@@ -32,6 +32,7 @@ use super::options::{self, DataOptions, Table};
 use super::row_cache::RowCache;
 use super::sorted_run::Ingestion;
 use super::write_buffer::WriteBufferBudget;
+use crate::disk_space::account::DiskAccount;
 use crate::failure::Failure;
 use crate::storage::Storage;
 use crate::{direct, failpoint};
@@ -59,6 +60,8 @@ pub(crate) struct Store {
     ingestion: Ingestion,
     base_level: Mutex<BaseLevel>,
     flushed_sequence: AtomicU64,
+    disk: DiskAccount,
+    is_in_memory: bool,
 }
 
 self_cell::self_cell! {
@@ -122,6 +125,8 @@ impl Store {
             separation: Separation::new(storage),
             ingestion,
             base_level: Mutex::default(),
+            disk: DiskAccount::default(),
+            is_in_memory: matches!(storage, Storage::Memory),
         };
         let format = store.check_format()?;
         store.check_level()?;
@@ -216,6 +221,15 @@ impl Store {
     /// Returns the node's memory account.
     pub(crate) fn memory(&self) -> &Account {
         &self.options.memory
+    }
+
+    /// Returns the node's account of disk space.
+    pub(crate) fn disk(&self) -> &DiskAccount {
+        &self.disk
+    }
+
+    pub(super) fn is_in_memory(&self) -> bool {
+        self.is_in_memory
     }
 
     /// Returns the size of the values whose expiry one command may change while this node leads. By default it is a

@@ -38,6 +38,8 @@ pub const READ_BYTES_MAX: usize = kv_proto::limits::MESSAGE_BYTES_MAX / 4;
 pub struct LogStore {
     engine: LogEngine,
     log: Arc<ShardLog>,
+    /// The saved commit index, if this handle hides it.
+    hidden_commit: Option<LogId>,
 }
 
 /// Reads a replica's log concurrently with its writer.
@@ -46,7 +48,13 @@ pub struct LogReader(LogStore);
 
 impl LogStore {
     pub(super) fn new(engine: LogEngine, log: Arc<ShardLog>) -> Self {
-        Self { engine, log }
+        Self { engine, log, hidden_commit: None }
+    }
+
+    /// Returns a handle that reports no commit index, so that openraft replays nothing. It never lowers the saved one.
+    pub(crate) fn without_commit_index(&self) -> Self {
+        let hidden_commit = self.log.lock().committed;
+        Self { hidden_commit, ..self.clone() }
     }
 
     /// Returns the log's shard.
@@ -284,11 +292,11 @@ impl RaftLogStorage<ShardRaft> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        Ok(self.note_committed(committed).await?)
+        Ok(self.note_committed(committed.max(self.hidden_commit)).await?)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.log.lock_live()?.committed)
+        Ok(self.log.lock_live()?.committed.filter(|_| self.hidden_commit.is_none()))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<ShardRaft>) -> Result<(), io::Error>

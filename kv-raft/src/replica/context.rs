@@ -38,9 +38,6 @@ use crate::timeline::Timeline;
 use crate::timing::Timing;
 use crate::transport::{Inbound, Transport};
 
-/// A leader sends a refused entry again well within this time.
-const REFUSAL_INTERVAL_MAX: Duration = Duration::from_secs(5);
-
 /// The number of batches of expired keys by which a subscriber may lag.
 const EXPIRED_UNREAD: usize = 64;
 
@@ -118,8 +115,6 @@ pub(super) struct Shared {
     refuses_entries: AtomicBool,
     /// Set at [`DiskSpace::None`].
     is_disk_exhausted: AtomicBool,
-    /// When a follower last refused a large deletion, and why.
-    refused_deletion: Mutex<Option<(Instant, String)>>,
     tasks: TaskTracker,
 }
 
@@ -173,7 +168,6 @@ impl RaftContext {
             failure: Failure::default(),
             refuses_entries: AtomicBool::new(false),
             is_disk_exhausted: AtomicBool::new(false),
-            refused_deletion: Mutex::default(),
             tasks: TaskTracker::new(),
         });
         #[cfg(feature = "sim")]
@@ -334,12 +328,6 @@ impl RaftContext {
         !self.shared.refuses_entries.load(Ordering::Acquire)
     }
 
-    /// Returns why a follower keeps refusing a large deletion, if one does.
-    #[must_use]
-    pub fn refused_deletion(&self) -> Option<String> {
-        self.shared.refused_deletion()
-    }
-
     /// Sets the level of free disk space, which takes effect immediately for replicas and peers.
     pub fn set_room(&self, room: DiskSpace) {
         self.shared.transport.set_full(room != DiskSpace::Plenty);
@@ -459,18 +447,6 @@ impl Shared {
         let refuses = self.refuses_entries.load(Ordering::Acquire)
             && (self.is_disk_exhausted.load(Ordering::Acquire) || !may_use_reserve());
         if refuses { Err("the disk is full: entries are rejected until space is freed".to_owned()) } else { Ok(()) }
-    }
-
-    fn refused_deletion(&self) -> Option<String> {
-        let refused = self.refused_deletion.lock().clone();
-        refused.filter(|(at, _)| at.elapsed() < REFUSAL_INTERVAL_MAX).map(|(_, why)| why)
-    }
-
-    pub(super) fn note_refused_deletion(&self, why: &str) {
-        if self.refused_deletion().is_none() {
-            tracing::error!(why, "a replica stays behind for lack of disk space");
-        }
-        *self.refused_deletion.lock() = Some((Instant::now(), why.to_owned()));
     }
 
     pub(super) fn count_log_bytes(&self, bytes: usize) {

@@ -12,7 +12,6 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kv_proto::ids::{NodeId, ReplicaId, SYSTEM_SHARD};
 use kv_proto::pb::raft::v1::FrameKind;
-use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use openraft::storage::Snapshot;
@@ -22,7 +21,7 @@ use super::Replica;
 use crate::failpoint;
 use crate::state_machine::{SnapshotData, SnapshotSink};
 use crate::transport::{self, Inbound, Origin};
-use crate::types::{Entry, LogId, ShardRaft, SnapshotMeta, Vote};
+use crate::types::{LogId, ShardRaft, SnapshotMeta, Vote};
 
 impl Inbound for Replica {
     fn replica(&self) -> ReplicaId {
@@ -49,7 +48,8 @@ impl Inbound for Replica {
             FrameKind::Checked => async move { self.checked(from.replica, &body) }.boxed(),
             FrameKind::ReadIndex => async move { self.serve_read_index(from.replica).await }.boxed(),
             FrameKind::Confirm => futures::future::ready(self.confirm(&body)).boxed(),
-            FrameKind::ReserveDisk | FrameKind::Unspecified => async { Err("unknown frame kind".to_owned()) }.boxed(),
+            FrameKind::ReserveDisk => async move { self.handle_disk_request(&body).await }.boxed(),
+            FrameKind::Unspecified => async { Err("unknown frame kind".to_owned()) }.boxed(),
         }
     }
 
@@ -62,11 +62,16 @@ impl Inbound for Replica {
         vote: Vote,
         covered: Vec<LogId>,
     ) -> BoxFuture<'static, Result<(), String>> {
-        async move { self.apply_committed_splits(vote, &covered).await }.boxed()
+        async move {
+            self.check_applies()?;
+            self.apply_committed_splits(vote, &covered).await
+        }
+        .boxed()
     }
 
     fn begin_snapshot(&self, meta: SnapshotMeta) -> Result<SnapshotSink, String> {
         self.context.check_room(|| self.shard == SYSTEM_SHARD)?;
+        self.check_applies()?;
         self.context.data.receive_snapshot(self.shard, meta).map_err(|e| e.to_string())
     }
 
@@ -87,29 +92,6 @@ impl Inbound for Replica {
 }
 
 impl Replica {
-    /// Fails if an entry is a large deletion that would fill the disk, and so end the process at each replay. The
-    /// leader has checked only the nodes that were alive.
-    fn check_room_for_deletions(&self, entries: &[Entry]) -> Result<(), String> {
-        if self.etcd_state.lock().is_none() {
-            return Ok(());
-        }
-        let needed = entries.iter().filter_map(|entry| match &entry.payload {
-            EntryPayload::Normal(batch) if batch.count() == 1 => batch.decode().ok()?.1.first()?.large_deletion_bytes(),
-            EntryPayload::Normal(_) | EntryPayload::Blank | EntryPayload::Membership(_) => None,
-        });
-        let (needed, transport) = (needed.sum(), &self.context.transport);
-        let Some(free) = transport.free_bytes_below(transport.node(), needed) else { return Ok(()) };
-        let why = format!(
-            "a large deletion in shard {} needs {} MiB of free disk space, and the node has {} MiB: grow the disk, or \
-             move the replica",
-            self.shard,
-            needed >> 20,
-            free >> 20
-        );
-        self.context.note_refused_deletion(&why);
-        Err(why)
-    }
-
     async fn append(&self, from: Origin, body: Bytes) -> Result<Bytes, String> {
         let leader = from.node;
         let bytes = body.len();
@@ -122,7 +104,7 @@ impl Replica {
             self.context.check_room(|| self.shard == SYSTEM_SHARD || !self.context.transport.has_room(leader))?;
             if self.shard != SYSTEM_SHARD {
                 self.context.check_backlog(&request.entries, bytes)?;
-                self.check_room_for_deletions(&request.entries)?;
+                self.check_unapplied_entries()?;
             }
             self.context.count_log_bytes(bytes);
             self.count_followed(&request.entries, bytes);
@@ -178,6 +160,8 @@ impl Replica {
 
     async fn transferred(&self, body: &[u8]) -> Result<Bytes, String> {
         let request = transport::decode_transfer(body).map_err(|e| e.to_string())?;
+        // Replicas that all wait for disk space would pass the leadership around for ever.
+        self.check_applies()?;
         // Even an unfit replica accepts, and then transfers leadership again. A leader that has left the group uses
         // openraft's own transfer, which does not recover from a refusal.
         self.wake();

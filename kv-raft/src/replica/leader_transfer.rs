@@ -44,7 +44,8 @@ impl Replica {
     /// Transfers leadership to a voter and waits until it leads. If it does not take over, this replica keeps leading.
     pub async fn transfer_leader(&self, to: ReplicaId) -> Result<(), MembershipError> {
         let _alone = self.changing.try_lock().map_err(|_| MembershipError::Busy)?;
-        let status = self.confirmed_status().await?;
+        let status =
+            if self.is_leader() && self.waits_for_disk() { self.standing() } else { self.confirmed_status().await? };
         if to == self.replica {
             return Ok(());
         }
@@ -79,7 +80,10 @@ impl Replica {
 
     async fn hand_over(&self, to: ReplicaId, node: NodeId) -> Result<(), MembershipError> {
         self.outbound.hurry(to);
-        self.proposals.landed().await;
+        // An entry that waits for disk space is committed, so the successor applies it.
+        if !self.waits_for_disk() {
+            self.proposals.landed().await;
+        }
         let mut leader = self.watch_leader();
         let Some(own) = self.leader().filter(|leader| leader.replica == self.replica) else {
             return Err(MembershipError::NotLeader { leader: self.leader() });

@@ -201,6 +201,7 @@ pub(super) async fn watch_elections(shared: Arc<Shared>) {
         for replica in shared.awake() {
             replica.consider_standing();
             replica.consider_silence();
+            replica.consider_disk_wait();
             replica.consider_joint_configuration();
         }
     }

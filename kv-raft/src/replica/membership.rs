@@ -117,7 +117,11 @@ impl Replica {
         }
         self.touch_and_wake();
         let index = self.quorum_round().await.map_err(from_read)?;
-        self.wait_applied(index).await.map_err(from_read)?;
+        tokio::select! {
+            biased;
+            applied = self.wait_applied(index) => applied.map_err(from_read)?,
+            why = self.stopped_by_disk() => return Err(MembershipError::Refused(why)),
+        }
         Ok(self.standing())
     }
 

@@ -35,6 +35,9 @@ mod reads;
 
 mod inbound;
 mod locks;
+mod disk_promises;
+mod disk_waits;
+mod replay;
 
 mod failover;
 
@@ -88,6 +91,7 @@ use tokio_util::task::TaskTracker;
 pub use self::checks::CheckOutcome;
 pub use self::completions::{ProposeResult, ProposeResults, ResultSlot};
 pub use self::context::{ContextParts, DiskSpace, ExpiredKey, RaftContext};
+pub use self::disk_promises::DiskPromise;
 pub use self::errors::{MembershipError, ProposeError, ReadError, StartError};
 pub use self::initial_group::InitialGroup;
 pub use self::load::{NoSplitPoint, SplitRules};
@@ -98,6 +102,7 @@ pub use self::replica_set::Listing;
 
 use self::checks::Checks;
 use self::context::Shared;
+use self::disk_promises::Promises;
 use self::elections::Candidacy;
 use self::failover::Failover;
 use self::hibernation::Hibernation;
@@ -106,6 +111,7 @@ use self::load::Load;
 use self::proposals::Proposals;
 use self::quorum::QuorumMonitor;
 use self::reads::Reads;
+use self::replay::{StartedRaft, start_raft};
 use self::retention::DesiredRetention;
 use crate::data_engine::{
     CreateError, DataEngine, DataError, LeaseIndex, Locks, NewReplica, NextExpiry, ReplicaRecord,
@@ -114,7 +120,7 @@ use crate::failpoint;
 use crate::log_store::{LogEngine, LogStore};
 use crate::pins::PinSet;
 use crate::state_machine::StateMachine;
-use crate::transport::{Network, Outbound, ReplicaAddress};
+use crate::transport::{Outbound, ReplicaAddress};
 use crate::types::{LeaderInfo, ShardRaft};
 
 /// The parameters for starting a replica.
@@ -159,6 +165,9 @@ pub struct Replica {
     candidacy: Candidacy,
     failover: Failover,
     handover: LeaderTransfer,
+    promises: Promises,
+    /// Whether a task is transferring the leadership, because this replica waits for disk space.
+    offers_leadership: AtomicBool,
     expiries: Arc<NextExpiry>,
     /// The leases and their attached keys.
     leased: Arc<LeaseIndex>,
@@ -209,29 +218,13 @@ impl Replica {
             group.write_to(&mut store).await?;
             first_leader = Some(group.first_leader);
         }
-        let wait = Arc::new(shared.log.log_wait(shard)?);
-        let data = shared.data.clone();
-        let metrics = Arc::clone(&shared.metrics);
-        let machine = spawn_blocking(move || data.state_machine(shard, wait, metrics));
-        let mut machine = machine.await.map_err(|e| StartError::Consensus(e.to_string()))??;
-        let views = machine.checks();
-        let needed = machine.needed();
-        let machine_is_left = machine.is_left();
+        let StartedRaft { raft, views, needed, machine_is_left, disk_gate, outbound } =
+            start_raft(&shared, ReplicaAddress { shard, replica }, &store).await?;
         let replica_state = shared.data.replica_state(shard)?;
         let quarantined = replica_state.watch_quarantine();
         let expiries = Arc::clone(&replica_state.expiries);
         let leased = Arc::clone(&replica_state.leased);
         let locks = Arc::clone(&replica_state.locks);
-
-        let config = shared.raft_config(shard).map_err(StartError::Consensus)?;
-        let outbound = Arc::<Outbound>::default();
-        let address = ReplicaAddress { shard, replica };
-        let network = Network::new(Arc::clone(shared.transport.inner()), address, Arc::clone(&outbound));
-        let log = store.clone();
-        failpoint!("replica.log_opened");
-        let raft = openraft::Raft::new(replica.0, Arc::new(config), network, store, machine)
-            .await
-            .map_err(|e| StartError::Consensus(e.to_string()))?;
         // The metrics list no voters until the Raft core first publishes them, which needs no I/O without
         // `enable_leader_restore`. If the core fails, `observe` reports it.
         let _ = raft.metrics().changed().await;
@@ -245,7 +238,7 @@ impl Replica {
             bulk_window: parking_lot::Mutex::default(),
             reads: Reads::default(),
             load: Load::default(),
-            log,
+            log: store,
             outbound,
             needed,
             leader: watch::Sender::new(None),
@@ -255,6 +248,8 @@ impl Replica {
             candidacy: Candidacy::new(is_new),
             failover: Failover::default(),
             handover: LeaderTransfer::default(),
+            promises: Promises::default(),
+            offers_leadership: AtomicBool::new(false),
             expiries,
             leased,
             locks,
@@ -274,6 +269,7 @@ impl Replica {
             machine_is_left,
             context: shared,
         });
+        disk_gate.allow_waits(started.stopping.clone());
         failpoint!("replica.begun");
         if !started.context.register(&started) {
             let _ = started.raft.shutdown().await;

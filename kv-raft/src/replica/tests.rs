@@ -1,5 +1,6 @@
 //! Tests that need a replica's internals: voting after a restart, and logs that do not match the data.
 
+mod disk_waits;
 mod dormancy;
 mod expiry;
 mod flow_control;

@@ -14,7 +14,7 @@ use openraft::EntryPayload;
 use typed_arena::Arena;
 
 use super::commands::{Applier, Effects, EntryCommands, EntryPlace};
-use super::etcd::{DecodedCall, EtcdWriter, stored_outcome};
+use super::etcd::{DecodedCall, DeletedValues, EtcdWriter, stored_outcome};
 use super::footprint::Footprint;
 use super::history::HistoryWriter;
 use super::overlay::Overlay;
@@ -62,6 +62,8 @@ pub(crate) struct Chunk<'a> {
     pub(crate) unawaited: usize,
     /// Whether memory is reserved for its copies. They must then leave the memory that is over its budget.
     pub(crate) is_charged: bool,
+    /// The disk space for its old versions, once [`Core::measure`] has estimated it.
+    pub(super) disk_bytes: u64,
     /// How many operations its commands hold.
     operations: usize,
     /// The etcd calls that [`Core::measure`] has decoded.
@@ -96,7 +98,8 @@ impl<'a> Chunk<'a> {
                 EntryPayload::Normal(batch) => {
                     let damaged = |error| DataError::Failed(format!("shard {shard}, entry {}: {error}", entry.log_id));
                     let (stamp, commands) = batch.decode().map_err(damaged)?;
-                    let is_large_deletion = matches!(&commands[..], [only] if only.large_deletion_bytes().is_some());
+                    let is_large_deletion =
+                        matches!(&commands[..], [only] if matches!(only.form(), Form::LargeEtcdDeletion { .. }));
                     if is_large_deletion && !chunk.entries.is_empty() {
                         break;
                     }
@@ -255,7 +258,8 @@ impl Core {
     /// with the entry that may reach [`WRITTEN_BYTES_MAX`]. May block on the disk.
     pub(crate) fn measure(&mut self, chunk: &mut Chunk<'_>, free_bytes: usize) -> Result<usize, DataError> {
         let store = self.engine.store();
-        let may_rewrite = chunk.may_be_slow || chunk.patched_bytes > 0 || !chunk.finished.is_empty();
+        let may_rewrite =
+            chunk.may_be_slow || chunk.ends_leases || chunk.patched_bytes > 0 || !chunk.finished.is_empty();
         if !may_rewrite && !store.may_have_headers() {
             return Ok(0);
         }
@@ -271,7 +275,8 @@ impl Core {
         }
         let areas = &progress.areas;
         let state = Overlay::new(store, &self.replica_state, areas, &mut self.sessions, &mut self.transactions, false);
-        let mut footprint = Footprint::new(state, EtcdShard::of(&progress), keeps_history);
+        let deleted = DeletedValues::new(store, &self.replica_state);
+        let mut footprint = Footprint::new(state, EtcdShard::of(&progress), deleted, keeps_history);
         let mut bytes = 0;
         let mut entries = 0;
         let mut decoded_calls = Vec::new();
@@ -283,7 +288,11 @@ impl Core {
                 }
             }
             entries += 1;
+            if footprint.disk_bytes() >= WRITTEN_BYTES_MAX as u64 {
+                break;
+            }
         }
+        chunk.disk_bytes = footprint.disk_bytes();
         chunk.entries.truncate(entries);
         if bytes > free_bytes {
             // A chunk that may wait for memory keeps no decoded calls.

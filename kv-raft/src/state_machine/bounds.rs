@@ -21,7 +21,7 @@ use crate::command::{Command, Operation, SessionTag};
 use crate::data_engine::DataError;
 
 /// A batch ends after the command with which it has written and returned values of this size.
-const BATCH_VALUE_BYTES_MAX: usize = 8 << 20;
+pub(super) const BATCH_VALUE_BYTES_MAX: usize = 8 << 20;
 
 /// Returns whether a batch ends before `command`. Its earlier commands have written and returned `value_bytes`.
 pub(super) fn ends_before(

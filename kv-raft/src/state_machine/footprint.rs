@@ -1,15 +1,15 @@
-//! Estimates the size of the stored values that a log entry will copy, so that a replica can reserve memory before it
-//! reads them. It reads only headers.
+//! Estimates the size of the stored values that a log entry will copy, so that a replica can reserve memory and disk
+//! space before it reads them. It reads only headers.
 //!
 //! An entry's own size says little: a few bytes can change the expiry of a large value, replace it while old versions
 //! are kept, or commit a prepared transaction. The estimate ignores conditions, and counts both branches of a command.
 //!
 //! Invariants: the estimate decides only when a chunk is applied and where it ends, never its result.
 //!
-//! Not here: waiting for the memory (`state_machine`); bounding the memory of a chunk (`history`,
-//! `data_engine::large_chunk`).
+//! Not here: waiting for the memory (`state_machine`) and the disk space (`disk_gate`); bounding the memory of a chunk
+//! (`history`, `data_engine::large_chunk`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kv_proto::limits::VALUE_BYTES_MAX;
 use kv_proto::pb::etcd::etcdserverpb::TxnRequest;
@@ -19,12 +19,13 @@ use kv_proto::pb::etcd::shard::call::Kind;
 use prost::Message as _;
 
 use super::decide::View as _;
-use super::etcd::DecodedCall;
+use super::etcd::{DecodedCall, DeletedValues};
 use super::history::COLLECTED_BYTES_MAX;
 use super::overlay::Overlay;
 use crate::command::{Command, Expected, Form, LEASED, Operation};
 use crate::data_engine::rows::damaged;
 use crate::data_engine::{BLOB_BYTES_MIN, DataError, EtcdShard};
+use crate::disk_space::account::CLAIM_BYTES_MIN;
 use crate::transaction::{Step, TransactionId};
 
 /// Stands for the values of a range or of a lease: the most old versions that a chunk holds at once.
@@ -47,13 +48,38 @@ pub(super) struct Footprint<'c, 's> {
     written: BTreeMap<Vec<u8>, usize>,
     /// The transactions that the chunk has prepared.
     prepared: BTreeMap<TransactionId, &'c Command<'c>>,
+    /// The keys whose large values move to the history. A stored value does so once, however many commands name it.
+    kept_keys: BTreeSet<Vec<u8>>,
+    /// The size of those values, or the leader's estimate of a large deletion.
+    kept_bytes: u64,
+    /// The values of the ranges and leases that the chunk deletes in an etcd keyspace.
+    deleted: Option<DeletedValues<'s>>,
 }
 
 impl<'c, 's> Footprint<'c, 's> {
-    pub(super) fn new(state: Overlay<'c, 's>, etcd: Option<EtcdShard>, keeps_history: bool) -> Self {
+    pub(super) fn new(
+        state: Overlay<'c, 's>,
+        etcd: Option<EtcdShard>,
+        deleted: Option<DeletedValues<'s>>,
+        keeps_history: bool,
+    ) -> Self {
         // The events of an etcd keyspace hold the replaced values.
         let copies_old_values = keeps_history || etcd.is_some();
-        Self { state, etcd, copies_old_values, written: BTreeMap::new(), prepared: BTreeMap::new() }
+        Self {
+            state,
+            etcd,
+            copies_old_values,
+            written: BTreeMap::new(),
+            prepared: BTreeMap::new(),
+            kept_keys: BTreeSet::new(),
+            kept_bytes: 0,
+            deleted,
+        }
+    }
+
+    /// Returns the disk space for the old versions of the commands so far.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.kept_bytes.saturating_add(self.deleted.as_ref().map_or(0, DeletedValues::bytes) as u64)
     }
 
     /// Returns the size of the values that the chunk's next command copies. Adds a small etcd call to `decoded`, so
@@ -71,12 +97,23 @@ impl<'c, 's> Footprint<'c, 's> {
                     Some(Kind::Revoke(_)) => self.replaced_unknown(),
                     _ => 0,
                 };
+                if !is_small && let Some(deleted) = &mut self.deleted {
+                    deleted.add_call(&call, false)?;
+                }
                 if is_small && decoded.len() < DECODED_CALLS_MAX {
                     decoded.push(DecodedCall { encoded, call });
                 }
                 Ok(bytes)
             }
-            Form::LargeEtcdDeletion { .. } => Ok(LARGE_DELETION_BYTES),
+            Form::LargeEtcdDeletion { encoded, disk_bytes } => {
+                if disk_bytes >= CLAIM_BYTES_MIN {
+                    self.kept_bytes = disk_bytes;
+                } else if let Some(deleted) = &mut self.deleted {
+                    // The leader's estimate omits unflushed values, and releases up to 0.1.1 log small ones as 0.
+                    deleted.add_call(&Call::decode(encoded).map_err(|_| damaged("etcd call"))?, true)?;
+                }
+                Ok(LARGE_DELETION_BYTES)
+            }
             Form::Write | Form::BulkLoad | Form::Counter { .. } | Form::RangeDeletion { .. } | Form::Step(_) => {
                 self.add_write_or_step(command)
             }
@@ -120,6 +157,11 @@ impl<'c, 's> Footprint<'c, 's> {
             if let Some((key, value)) = put_of(operation).filter(|(_, value)| value.len() >= BLOB_BYTES_MIN) {
                 self.written.insert(key.to_vec(), value.len());
             }
+            if let Operation::Delete { key } | Operation::Collect { key, .. } = *operation
+                && let Some(deleted) = &mut self.deleted
+            {
+                deleted.add_deleted_key(key)?;
+            }
             bytes += match *operation {
                 Operation::Expire { key, .. } => self.rewritten(key)?,
                 Operation::Patch { key, value_bytes, .. } => usize::from(value_bytes) + self.replaced(key)?,
@@ -150,16 +192,21 @@ impl<'c, 's> Footprint<'c, 's> {
         Ok(bytes)
     }
 
-    fn etcd_txn(&self, txn: &TxnRequest) -> Result<usize, DataError> {
-        let Some(shard) = &self.etcd else { return Ok(0) };
-        let of = |operation: &Request| match operation {
-            Request::RequestPut(put) if put.ignore_value => self.rewritten(&shard.encode(&put.key)),
-            Request::RequestPut(put) => self.replaced(&shard.encode(&put.key)),
-            Request::RequestDeleteRange(one) if one.range_end.is_empty() => self.replaced(&shard.encode(&one.key)),
-            Request::RequestDeleteRange(_) => Ok(self.replaced_unknown()),
-            Request::RequestRange(_) | Request::RequestTxn(_) => Ok(0),
-        };
-        txn.all_operations().map(of).sum()
+    fn etcd_txn(&mut self, txn: &TxnRequest) -> Result<usize, DataError> {
+        let mut bytes = 0;
+        for operation in txn.all_operations() {
+            let Some(shard) = &self.etcd else { break };
+            bytes += match operation {
+                Request::RequestPut(put) if put.ignore_value => self.rewritten(&shard.encode(&put.key))?,
+                Request::RequestPut(put) => self.replaced(&shard.encode(&put.key))?,
+                Request::RequestDeleteRange(one) if one.range_end.is_empty() => {
+                    self.replaced(&shard.encode(&one.key))?
+                }
+                Request::RequestDeleteRange(_) => self.replaced_unknown(),
+                Request::RequestRange(_) | Request::RequestTxn(_) => 0,
+            };
+        }
+        Ok(bytes)
     }
 
     /// Returns the copies for a write that keeps the key's value.
@@ -170,8 +217,12 @@ impl<'c, 's> Footprint<'c, 's> {
     }
 
     /// Returns the copies for a write that replaces or deletes the key's value.
-    fn replaced(&self, key: &[u8]) -> Result<usize, DataError> {
-        if self.copies_old_values { self.state.large_value_bytes(key) } else { Ok(0) }
+    fn replaced(&mut self, key: &[u8]) -> Result<usize, DataError> {
+        let bytes = if self.copies_old_values { self.state.large_value_bytes(key)? } else { 0 };
+        if bytes >= BLOB_BYTES_MIN && self.kept_keys.insert(key.to_vec()) {
+            self.kept_bytes += bytes as u64;
+        }
+        Ok(bytes)
     }
 
     fn replaced_unknown(&self) -> usize {

@@ -73,8 +73,8 @@ impl<'s> HistoryWriter<'s> {
         for (table, key, row) in changed.once.extract_if(.., |(table, _, _)| *table == Table::History) {
             self.store.put(&mut batch, table, key, row.unwrap_or_default());
         }
-        self.collected_bytes = 0;
         self.store.write(batch)?;
+        self.store.disk().note_written(self.replica_state.shard, std::mem::take(&mut self.collected_bytes));
         self.store.flush_if_behind()
     }
 }

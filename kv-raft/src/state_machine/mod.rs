@@ -7,6 +7,8 @@
 //! **Memory.** A chunk that copies stored values first waits for a charge of the node's account. It waits without any
 //! lock, and a chunk that holds a charge waits only for the disk, so the queue always advances.
 //!
+//! **Disk space.** Before that, a chunk with many old versions claims their space, and waits for it (`disk_gate`).
+//!
 //! **Snapshots and purging.** openraft purges the log up to its latest snapshot, so it must learn only of durable
 //! state. At run time, [`SnapshotBuilder`] reports the state of the last flush, without any data. At startup,
 //! `get_current_snapshot` flushes before it returns.
@@ -22,6 +24,7 @@ mod bounds;
 mod commands;
 mod counter;
 mod decide;
+mod disk_gate;
 mod edits;
 mod etcd;
 mod footprint;
@@ -61,6 +64,7 @@ use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
 
 use self::apply::{Chunk, Core, load_transactions};
+pub(crate) use self::disk_gate::DiskGate;
 pub use self::sink::{ReceivedSnapshot, SnapshotSink};
 pub use self::snapshot::{SnapshotBuilder, SnapshotData, SnapshotView};
 pub(crate) use self::source::chunk_checksum;
@@ -70,6 +74,7 @@ use crate::blocking::off_async_threads;
 use crate::command::{CHECKSUM_ALGORITHM, CommandBatch, Replies};
 use crate::data_engine::checksum::{CheckView, NewestView};
 use crate::data_engine::{DataEngine, DataError};
+use crate::disk_space::account::{CLAIM_BYTES_MIN, Claim, Purpose, Reservation, Shortage};
 use crate::failpoint;
 use crate::log_store;
 use crate::metrics::{RaftMetrics, Stage};
@@ -118,6 +123,9 @@ pub struct StateMachine {
     checks: Option<Arc<NewestView>>,
     needed: PinSet<u64>,
     is_left: Arc<AtomicBool>,
+    /// Whether entries were dropped after Raft had shut down. No later entry may be applied then.
+    has_dropped_entries: bool,
+    disk_gate: Arc<DiskGate>,
 }
 
 /// The result of trying to apply a chunk.
@@ -126,6 +134,8 @@ enum Attempt {
     Applied(Vec<Replies>),
     /// Nothing was applied, because the charge must wait for this size.
     Needs(Charge, usize),
+    /// Nothing was applied, because the disk lacks the space.
+    NeedsDisk(Claim, Shortage),
 }
 
 impl DataEngine {
@@ -145,7 +155,17 @@ impl DataEngine {
             crate::simulated::saw(shard, loaded);
         }
         let core = Arc::new(Mutex::new(core));
-        Ok(StateMachine { shard, core, log, metrics, checks: None, needed: PinSet::default(), is_left: Arc::default() })
+        Ok(StateMachine {
+            shard,
+            core,
+            log,
+            metrics,
+            checks: None,
+            needed: PinSet::default(),
+            is_left: Arc::default(),
+            has_dropped_entries: false,
+            disk_gate: Arc::default(),
+        })
     }
 
     /// Returns the unresolved transactions of a replica whose state machine is not running. Blocking.
@@ -176,6 +196,11 @@ impl StateMachine {
     /// Returns the flag to set after Raft has shut down, when the results of applying no longer matter.
     pub(crate) fn is_left(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_left)
+    }
+
+    /// Returns the switch between waiting for disk space and failing without it.
+    pub(crate) fn disk_gate(&self) -> Arc<DiskGate> {
+        Arc::clone(&self.disk_gate)
     }
 
     /// If the entry just applied starts a consistency check, takes a view of exactly this state.
@@ -289,12 +314,17 @@ impl StateMachine {
         chunk.unawaited =
             entries.iter().take_while(|(_, responder)| !cfg!(feature = "sim") && responder.is_none()).count();
         let mut charge = None;
+        let mut space = None;
         loop {
-            let (waiting, needed) = match self.try_apply(&mut chunk, bytes, &mut charge)? {
+            match self.try_apply(&mut chunk, bytes, &mut charge, &mut space)? {
                 Attempt::Applied(replies) => return Ok(replies),
-                Attempt::Needs(waiting, needed) => (waiting, needed),
-            };
-            charge.insert(waiting).resize(needed).await;
+                Attempt::Needs(waiting, needed) => charge.insert(waiting).resize(needed).await,
+                Attempt::NeedsDisk(claim, shortage) => {
+                    charge = None;
+                    let engine = self.core.lock().engine().clone();
+                    space = Some(self.disk_gate.wait(&engine, claim, shortage, &self.is_left).await?);
+                }
+            }
             // The engine may have closed meanwhile.
             if self.is_left.load(Ordering::Acquire) {
                 return Err(DataError::NotHeld(self.shard));
@@ -302,18 +332,27 @@ impl StateMachine {
         }
     }
 
-    /// Applies the first entries of a chunk, unless `charge` cannot grow at once to the memory that they need.
+    /// Applies the first entries of a chunk, unless they must wait for disk space, or for `charge` to grow.
     fn try_apply(
         &self,
         chunk: &mut Chunk<'_>,
         bytes: usize,
         charge: &mut Option<Charge>,
+        space: &mut Option<Reservation>,
     ) -> Result<Attempt, DataError> {
         let mut core = self.core.lock();
         let is_full = core.engine().must_make_room(core.replica_state());
         let blocks = bytes > INLINE_BYTES || core.may_be_slow(chunk, INLINE_BYTES) || is_full;
         let mut apply = || {
             let needed = core.measure(chunk, INLINE_BYTES)?;
+            // The whole cluster depends on the catalog, so it never waits.
+            if chunk.disk_bytes >= CLAIM_BYTES_MIN && space.is_none() && self.shard != SYSTEM_SHARD {
+                let claim = Claim { shard: self.shard, purpose: Purpose::Use, bytes: chunk.disk_bytes };
+                match off_async_threads(|| core.engine().claim_disk(claim)) {
+                    Ok(reservation) => *space = Some(reservation),
+                    Err(shortage) => return Ok(Attempt::NeedsDisk(claim, shortage)),
+                }
+            }
             chunk.is_charged = needed > 0;
             if chunk.is_charged {
                 // Each shard counts as a tenant, so that a chunk which fits does not queue behind those that do not.
@@ -321,7 +360,6 @@ impl StateMachine {
                 let account = core.engine().store().memory();
                 let charge = charge.get_or_insert_with(|| account.charge(Class::Apply, owner));
                 if self.shard == SYSTEM_SHARD {
-                    // The whole cluster depends on the catalog, so it never waits.
                     charge.set(needed);
                 } else if !charge.try_overdraw(needed) {
                     return Ok(Attempt::Needs(charge.take(), needed));
@@ -360,10 +398,15 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<ShardRaft>>> + Unpin + OptionalSend,
     {
-        let applied = self.apply_all(&mut entries).await;
+        let applied = if self.has_dropped_entries {
+            Err(DataError::NotHeld(self.shard).into())
+        } else {
+            self.apply_all(&mut entries).await
+        };
         // openraft shuts down without waiting for this call, so the data and log may already be destroyed. That is not
         // an error.
         if applied.is_err() && self.is_left.load(Ordering::Acquire) {
+            self.has_dropped_entries = true;
             while let Some(Ok(_)) = entries.next().await {}
             return Ok(());
         }

@@ -14,6 +14,7 @@ use openraft::raft::{
 };
 
 use crate::codec::{decode_entry, encode_entry};
+use crate::disk_space::account::Shortage;
 use crate::types::{LeaderId, LogId, ShardRaft, Vote};
 
 /// An error from decoding a message.
@@ -291,6 +292,32 @@ pub fn encode_index(index: u64) -> Bytes {
 
 pub fn decode_index(body: &[u8]) -> Result<u64, MessageError> {
     decode_whole("read index", body)
+}
+
+/// A leader's request about the disk space for a deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum DiskRequest {
+    /// Reserves space under a random id.
+    Reserve { id: u64, bytes: u64 },
+    /// Releases that space once the replica has applied an entry.
+    Release { id: u64, last_index: u64 },
+}
+
+pub fn encode_disk_request(request: DiskRequest) -> Bytes {
+    encode_part(&request)
+}
+
+pub fn decode_disk_request(body: &[u8]) -> Result<DiskRequest, MessageError> {
+    decode_whole("request for disk space", body)
+}
+
+/// Encodes the response to a [`DiskRequest`], which is `None` unless it is refused.
+pub fn encode_shortage(shortage: Option<Shortage>) -> Bytes {
+    encode_part(&shortage)
+}
+
+pub fn decode_shortage(body: &[u8]) -> Result<Option<Shortage>, MessageError> {
+    decode_whole("shortage of disk space", body)
 }
 
 /// Encodes the response to a hibernation request or a leadership confirmation.

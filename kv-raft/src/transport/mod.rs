@@ -69,10 +69,11 @@ pub use self::fitness::{Fitness, FitnessByNode, FitnessReport};
 pub use self::handshake::Refused;
 pub(crate) use self::link::CallError;
 pub(crate) use self::messages::{
-    ChecksumReport, Hibernate, decode_agreement, decode_append, decode_checked, decode_hibernate, decode_index,
-    decode_transfer, decode_transferred, decode_vote_alone, decode_vote_request, decode_vote_response,
-    encode_agreement, encode_appended, encode_checked, encode_hibernate, encode_index, encode_transfer,
-    encode_transferred, encode_vote_alone, encode_vote_request, encode_vote_response,
+    ChecksumReport, DiskRequest, Hibernate, decode_agreement, decode_append, decode_checked, decode_disk_request,
+    decode_hibernate, decode_index, decode_shortage, decode_transfer, decode_transferred, decode_vote_alone,
+    decode_vote_request, decode_vote_response, encode_agreement, encode_appended, encode_checked, encode_disk_request,
+    encode_hibernate, encode_index, encode_shortage, encode_transfer, encode_transferred, encode_vote_alone,
+    encode_vote_request, encode_vote_response,
 };
 pub(crate) use self::network::{Network, Outbound, ReplicaAddress};
 pub use self::peers::{Alive, PeerState};

@@ -6,6 +6,7 @@
 mod catch_up;
 mod checks;
 mod cluster;
+mod disk_space;
 mod failover;
 mod handover;
 mod partition;

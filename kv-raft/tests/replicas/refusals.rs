@@ -2,7 +2,6 @@
 
 use kv_proto::ids::{NodeId, ReplicaId};
 use kv_proto::levels::NEWEST;
-use kv_raft::command::EtcdOperation;
 use kv_raft::replica::{MembershipError, Replica};
 use kv_tier::HANG_TIMEOUT;
 
@@ -87,28 +86,5 @@ async fn a_node_that_a_peer_keeps_refusing_stops_and_reports_the_reason() {
     cluster.start_node(old).await;
     let reason = tokio::time::timeout(HANG_TIMEOUT, cluster.nodes[&old].transport.outcast()).await.unwrap();
     assert!(reason.contains("node 1 rejected it") && reason.contains("feature levels up to"), "{reason}");
-    cluster.stop_all().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_stays_behind_until_it_has_the_space_for_a_large_deletion() {
-    let cluster = Cluster::start(3, stable()).await;
-    cluster.put("a", "1").await;
-    let leader = cluster.leader().await;
-    let leader_transport = &cluster.nodes[&NodeId(leader.replica().0)].transport;
-    let follower = cluster.nodes.values().find(|node| node.id.0 != leader.replica().0).unwrap();
-    follower.replica().set_etcd_state(0, false, 0);
-    follower.transport.set_free_bytes(999);
-    eventually("the leader knows the free space", || leader_transport.free_bytes_below(follower.id, 1000)).await;
-    let before = leader.status().last;
-    leader
-        .propose(EtcdOperation::LargeDeletion { encoded: &[], generation: 0, disk_bytes: 1000 }.command())
-        .await
-        .unwrap();
-    cluster.put("b", "2").await;
-    let why = eventually("the follower refuses the entry", || follower.context.refused_deletion()).await;
-    assert!(why.contains("shard 7") && follower.replica().status().last <= before, "{why}");
-    follower.transport.set_free_bytes(1000);
-    cluster.converged().await;
     cluster.stop_all().await;
 }

@@ -83,6 +83,15 @@ fn of_node(now: &mut Registry, node: &NodeShared) {
     }
     let help = "Free disk space below which the node becomes read-only";
     gauge(now, "kv_disk_free_min_bytes", help, node.disk_free_min());
+    let account = node.host.context().data().disk();
+    gauge(
+        now,
+        "kv_disk_reserved_bytes",
+        "Disk space that accepted deletions have yet to fill",
+        account.reserved_bytes(),
+    );
+    let help = "Replicas that lack the disk space for a committed log entry";
+    gauge(now, "kv_disk_waiting_replicas", help, account.waits().len() as u64);
     if let Some(days) = node.forecast.lock().and_then(|forecast| forecast.days_min) {
         let help = "Time until the disk is full at the faster observed growth rate; absent while usage is not growing";
         gauge(now, "kv_disk_full_in_seconds", help, u64::from(days) * 24 * 3600);

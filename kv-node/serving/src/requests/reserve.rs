@@ -3,25 +3,29 @@
 //! Most writes are classified by their content. The others carry the header field `uses_disk_reserve`, which only nodes
 //! set: for a Redis command that rewrites a value in order to shrink it, and for the writes that promote a standby.
 //!
+//! An etcd deletion of a range or a lease first reserves the space for its old versions on all replicas.
+//!
 //! Not here: measuring the disk (`node::disk`); compacting after deletions (`node::rewrites`).
 
 use kv_node_base::refusals::refused;
 use kv_node_state::admission::DiskUse;
+use kv_node_state::errors;
 use kv_proto::bookmark::{KEY, ROLLBACK_SUFFIX};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::NodeId;
+use kv_proto::levels::ETCD_LARGE_DELETIONS;
 use kv_proto::pb::etcd::etcdserverpb::TxnRequest;
+use kv_proto::pb::etcd::shard;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{BatchWriteRequest, PutOperation};
 use kv_raft::blocking::off_async_threads;
+use kv_raft::disk_space::account::{SMALL_DELETION_BYTES_MAX, Shortage};
+use kv_raft::replica::DiskPromise;
 
 use super::copies::copied_values;
 use super::local::Call;
 use super::{header, header_mut, kind};
-
-/// A deletion with this estimate may use the reserve. It is about that of the largest ordinary etcd command.
-const DELETION_RESERVE_BYTES_MAX: u64 = 144 << 20;
 
 /// Sets `uses_disk_reserve` in a request that a client has sent, whatever the client put there.
 pub fn mark(request: &mut Request, may_manage: impl FnOnce() -> bool) {
@@ -54,26 +58,49 @@ pub fn check_disk_space(call: &Call<'_>, request: &Request) -> Result<(), Servic
     call.shared.check_commits(call.shard)
 }
 
-/// Refuses a large deletion whose old versions do not fit on a live replica's node. Returns the space that they need.
+/// Returns the etcd call of a request that deletes ranges or revokes a lease, and so may copy many values.
+#[must_use]
+pub fn bulk_deletion(request: &Request) -> Option<&shard::Call> {
+    let Request::Etcd(etcd) = request else { return None };
+    etcd.call.as_deref().filter(|call| match &call.kind {
+        Some(shard::call::Kind::Txn(txn)) => txn.all_deleted_ranges().next().is_some(),
+        kind => matches!(kind, Some(shard::call::Kind::Revoke(_))),
+    })
+}
+
+/// Reserves the disk space for the old versions of a [`bulk_deletion`] on all replicas, or refuses it.
+pub async fn reserve_deletion<'a>(call: &Call<'a>, deletion: &shard::Call) -> Result<DiskPromise<'a>, ServiceError> {
+    let context = call.shared.host.context();
+    let is_large = deletion.is_large_deletion && context.level() >= ETCD_LARGE_DELETIONS;
+    let estimate = off_async_threads(|| context.data().call_disk_bytes(call.shard.id(), deletion, is_large));
+    let bytes = estimate.map_err(|error| errors::data(error, call.shard, 0))?;
+    call.replica.reserve_disk(bytes).await.map_err(|(node, shortage)| lack_of_space(node, shortage))
+}
+
+/// Returns the space that a large deletion needs. Refuses it if a live replica's heartbeats report less, because memory
+/// nodes and releases up to 0.1.1 refuse no reservation.
 pub(super) fn check_large_deletion(call: &Call<'_>, txn: &TxnRequest) -> Result<u64, ServiceError> {
     let context = call.shared.host.context();
     let bytes = off_async_threads(|| context.data().deletion_disk_bytes(call.shard.id(), txn));
-    if bytes <= DELETION_RESERVE_BYTES_MAX {
-        return Ok(0);
+    if bytes <= SMALL_DELETION_BYTES_MAX {
+        return Ok(bytes);
     }
     let needed = bytes + call.shared.disk_free_min();
-    for replica in &call.shard.descriptor.replicas {
-        if let Some(free) = context.transport().free_bytes_below(NodeId(replica.node_id), needed) {
-            return Err(refused(format!(
-                "the deleted values stay in the history until the retention has passed, which needs {} MiB of free \
-                 disk space, and node {} has {} MiB: delete smaller ranges, or grow the disk",
-                needed >> 20,
-                replica.node_id,
-                free >> 20
-            )));
+    for node in call.shard.descriptor.replicas.iter().map(|replica| NodeId(replica.node_id)) {
+        if let Some(available) = context.transport().free_bytes_below(node, needed) {
+            return Err(lack_of_space(node, Shortage { needed, available }));
         }
     }
     Ok(bytes)
+}
+
+fn lack_of_space(node: NodeId, Shortage { needed, available }: Shortage) -> ServiceError {
+    refused(format!(
+        "the deleted values stay in the history until the retention has passed, which needs {} MiB of free disk space, \
+         and node {node} has {} MiB beside other deletions: delete smaller ranges, one at a time, or grow the disk",
+        needed >> 20,
+        available >> 20
+    ))
 }
 
 fn disk_use(call: &Call<'_>, request: &Request) -> DiskUse {

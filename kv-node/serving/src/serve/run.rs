@@ -1,5 +1,5 @@
-//! Executes a request on the local replica when it cannot take the fast path: waits for flow control and locks, and
-//! proposes a write again after a reply that asks for it.
+//! Executes a request on the local replica when it cannot take the fast path: waits for flow control and locks,
+//! reserves disk space for deletions, and proposes a write again after a reply that asks for it.
 //!
 //! Not here: routing (`serve`); one proposal (`proposal`).
 
@@ -10,11 +10,11 @@ use kv_raft::command::LeaseStatus;
 use kv_raft::replica::ProposeResults;
 use tokio::time::Instant;
 
-use super::proposal::{propose, response};
+use super::proposal::{check_write, propose, response};
 use super::txn::wait::{Waiter, is_locked_out};
 use super::{LocalTarget, Server, pacing};
 use crate::requests::attachments::leases_to_check;
-use crate::requests::{self, Encoding, Keys, PageEncoding, renewals};
+use crate::requests::{self, Encoding, Keys, PageEncoding, renewals, reserve};
 
 impl Server {
     /// Executes a request on the local replica, once no transaction blocks it.
@@ -36,6 +36,13 @@ impl Server {
         if pacing::is_paced(target, request) {
             Box::pin(self.pace(target, request, deadline)).await?;
         }
+        let _disk_space = match reserve::bulk_deletion(request) {
+            Some(deletion) => {
+                check_write(&call, request)?;
+                Some(Box::pin(reserve::reserve_deletion(&call, deletion)).await?)
+            }
+            None => None,
+        };
         let mut waiter = Waiter::default();
         let mut encoding = Encoding::FIRST;
         let mut reservation = None;

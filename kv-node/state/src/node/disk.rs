@@ -9,6 +9,9 @@
 //! | below half of it | the same, except changes of the expiry and deletions that keep old versions |
 //! | below the [`floor`] | nothing |
 //!
+//! The space that accepted deletions have yet to fill counts as used for the first row. It never counts for the others,
+//! which stop the replication of all shards.
+//!
 //! Invariants: the thresholds have hysteresis, so the state does not flap; the disk is polled again before writes could
 //! fill it to the next threshold.
 //!
@@ -23,7 +26,7 @@ use kv_node_base::config::Config;
 use kv_node_base::log;
 use kv_node_base::stalls;
 use kv_proto::limits::{disk_critical_level, disk_resume_level};
-use kv_raft::disk_space::{Space, space};
+use kv_raft::disk_space::{Space, floor, space};
 use kv_raft::replica::DiskSpace;
 use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
@@ -41,9 +44,6 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Minimum number of free inodes, on file systems that limit them. A node has a few hundred files.
 const FILES_MIN: u64 = 256;
 
-/// The limit of the [`floor`]: two segments of the Raft log.
-const FLOOR_BYTES_MAX: u64 = 32 << 20;
-
 const RETENTION_ADVICE: &str = "Old versions keep their space until snapshots have expired and the retention has \
      passed: `kvctl keyspace update NAME --retention 0s` drops them (1s for an etcd keyspace)";
 
@@ -55,20 +55,21 @@ pub struct Measurement {
     free_min: u64,
     /// Data that the next flush writes.
     unflushed: u64,
+    /// The space that accepted deletions have yet to fill.
+    reserved: u64,
 }
 
 /// Reads the node's disk, and lets the heartbeats report its free space. Blocking.
 pub fn measure(node: &NodeShared) -> std::io::Result<Measurement> {
-    let unflushed = node.host.context().data().unflushed_bytes();
+    let data = node.host.context().data();
+    let free_min = node.disk_free_min();
+    data.disk().set_free_min(free_min);
+    let unflushed = data.unflushed_bytes();
     let space = node_space(node)?;
     node.host.context().transport().set_free_bytes(space.free.saturating_sub(unflushed));
-    Ok(Measurement { space, free_min: node.disk_free_min(), unflushed })
-}
-
-/// Returns the free space that not even deletions and the catalog may use.
-#[must_use]
-pub fn floor(free_min: u64) -> u64 {
-    (free_min / 8).min(FLOOR_BYTES_MAX)
+    // Read last, so that a deletion which writes meanwhile does not count twice and make the node read-only.
+    let reserved = data.disk().reserved_bytes();
+    Ok(Measurement { space, free_min, unflushed, reserved })
 }
 
 /// Returns the space for a node's files, on disk or in memory. Blocking.
@@ -100,11 +101,21 @@ fn level(was: DiskSpace, free: u64, free_min: u64, unflushed: u64) -> DiskSpace 
     }
 }
 
+/// Like [`level`], but low also if accepted deletions need the space above `free_min`.
+fn level_of(was: DiskSpace, Measurement { space, free_min, unflushed, reserved }: Measurement) -> DiskSpace {
+    let after_deletions = level(was, space.free.saturating_sub(reserved), free_min, unflushed);
+    level(was, space.free, free_min, unflushed).max(after_deletions.min(DiskSpace::Low))
+}
+
 /// Returns which writes a durable node refuses while it is short of space, and what the client can do.
-fn restriction(room: DiskSpace, Measurement { space, free_min, unflushed }: Measurement, scarcity: &str) -> ReadOnly {
+fn restriction(
+    room: DiskSpace,
+    Measurement { space, free_min, unflushed, reserved }: Measurement,
+    scarcity: &str,
+) -> ReadOnly {
     // The copies that deletions make are in memory at first, where the free space does not show them.
     let has_room_for_copies =
-        room == DiskSpace::Low && space.free.saturating_sub(unflushed) >= disk_critical_level(free_min);
+        room == DiskSpace::Low && space.free.saturating_sub(unflushed + reserved) >= disk_critical_level(free_min);
     let (refuses_from, advice) = if room == DiskSpace::None {
         (DiskUse::Frees, "even deletions need more: free other files, or grow the disk".to_owned())
     } else if has_room_for_copies {
@@ -176,8 +187,9 @@ pub async fn watch(
                 continue;
             }
         };
-        let Measurement { space, free_min, unflushed } = measured;
-        bytes = level(bytes, space.free, free_min, unflushed);
+        let Measurement { space, free_min, reserved, .. } = measured;
+        let space = Space { free: space.free.saturating_sub(reserved), ..space };
+        bytes = level_of(bytes, measured);
         files = level(files, space.files.unwrap_or(u64::MAX), FILES_MIN, 0);
         until_next = pause(bytes, space.free, free_min, interval);
         let was = std::mem::replace(&mut room, bytes.max(files));
@@ -239,13 +251,27 @@ mod tests {
     #[test]
     fn deletions_that_keep_old_versions_stop_before_their_flush_would_use_half_of_the_reserve() {
         let refused = |room, free, unflushed| {
-            let measured = Measurement { space: Space { free, total: 9000, files: None }, free_min: 800, unflushed };
+            let measured =
+                Measurement { space: Space { free, total: 9000, files: None }, free_min: 800, unflushed, reserved: 0 };
             restriction(room, measured, "").refuses_from
         };
         assert_eq!(refused(DiskSpace::Low, 700, 300), DiskUse::Adds);
         assert_eq!(refused(DiskSpace::Low, 700, 301), DiskUse::Copies);
         assert_eq!(refused(DiskSpace::Critical, 399, 0), DiskUse::Copies);
         assert_eq!(refused(DiskSpace::None, 99, 0), DiskUse::Frees);
+    }
+
+    #[test]
+    fn reserved_space_stops_writes_but_not_replication() {
+        let level = |free, reserved| {
+            let space = Space { free, total: 9000, files: None };
+            level_of(DiskSpace::Plenty, Measurement { space, free_min: 800, unflushed: 0, reserved })
+        };
+        assert_eq!(
+            [level(1000, 200), level(1000, 201), level(1000, 1000)],
+            [DiskSpace::Plenty, DiskSpace::Low, DiskSpace::Low]
+        );
+        assert_eq!(level(399, 10), DiskSpace::Critical);
     }
 
     #[test]
@@ -284,7 +310,7 @@ mod tests {
         let directory = config.data_dir.clone();
         let watching = watch(
             Arc::new(config),
-            move || Ok(Measurement { space: space(&directory)?, free_min: u64::MAX / 2, unflushed: 0 }),
+            move || Ok(Measurement { space: space(&directory)?, free_min: u64::MAX / 2, unflushed: 0, reserved: 0 }),
             Arc::default(),
             stop.clone(),
             |room, why| {

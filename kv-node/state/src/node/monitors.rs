@@ -43,7 +43,7 @@ pub fn spawn(
         shared.record_disk_level(shared.node(), level);
         shared.host.context().set_room(room);
         shared.host.set_disk(why);
-        stalls::record("replication", shared.host.context().refused_deletion());
+        stalls::record("replication", shared.host.context().data().disk().waits().first());
         shared.admission.set_read_only(read_only);
     };
     watchers.spawn_boxed(supervise(

@@ -16,7 +16,7 @@ use std::time::Instant;
 use futures::future::BoxFuture;
 use kv_client::connection::{ConnectionOptions, NodePool};
 use kv_memory::Account;
-use kv_node_base::config::Config;
+use kv_node_base::config::{Config, live};
 use kv_node_base::data_path::DataPath;
 use kv_node_base::identity::{DataDirectory, Identity, IdentityError, Stage, random_id, starts};
 use kv_node_base::log;
@@ -204,6 +204,7 @@ impl Node {
         // The feature level must be set before any replica starts.
         let (level, next) = current.load().feature_levels();
         context.follow_level(level, next).await.map_err(StartError::Other)?;
+        context.data().disk().set_free_min(live::apply(&config, &current.load().catalog().settings).disk_free_min);
         let host = Arc::new(Host::new(identity.node(), context, Arc::clone(&leaders)));
         starting("opening its replicas");
         if identity.stage == Stage::Bootstrapping {

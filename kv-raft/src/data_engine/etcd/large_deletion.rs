@@ -51,6 +51,9 @@ const FILE_BYTES_MAX: u64 = if cfg!(any(test, feature = "sim")) { 16 << 10 } els
 
 const READAHEAD_BYTES: usize = 2 << 20;
 
+/// The pass reports its old versions to the disk account in steps of this size.
+const REPORTED_BYTES_MIN: usize = 1 << 20;
+
 /// A range of a large deletion.
 #[derive(Debug)]
 pub(crate) struct DeletedRange {
@@ -115,6 +118,7 @@ pub(in crate::data_engine) fn write(
         unsorted: Vec::new(),
         unsorted_bytes: 0,
         tombstones: Vec::new(),
+        unreported_bytes: 0,
     };
     ranges.sort_by(|one, other| one.range.start().cmp(other.range.start()));
     for range in ranges {
@@ -148,6 +152,8 @@ struct Pass<'a> {
     unsorted_bytes: usize,
     /// The ranges of the `latest` table that have only deleted keys.
     tombstones: Vec<(Bytes, Bytes)>,
+    /// The size of the old versions that the disk account still counts as reserved.
+    unreported_bytes: usize,
 }
 
 impl Pass<'_> {
@@ -186,6 +192,10 @@ impl Pass<'_> {
         for (end, header) in [(commit, Some(header)), (Timestamp::MAX, None)] {
             let (_, index_key, index_row) = IndexRows(extent).version(key, end, header);
             self.index_rows.write(store, self.files, &index_key, index_row.as_deref())?;
+        }
+        self.unreported_bytes += row.len();
+        if self.unreported_bytes >= REPORTED_BYTES_MIN {
+            store.disk().note_written(self.replica.shard, std::mem::take(&mut self.unreported_bytes));
         }
         self.replica.key_index.count_deletion(key, commit);
         let user_key = self.shard.decode(key);

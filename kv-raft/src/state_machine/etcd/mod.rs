@@ -17,8 +17,10 @@ mod writer;
 mod copies;
 mod numbering;
 mod lease_end;
+mod deleted_values;
 mod txn;
 mod retries;
 
+pub(super) use self::deleted_values::DeletedValues;
 pub(super) use self::retries::stored_outcome;
 pub(super) use self::writer::{DecodedCall, EtcdWriter};

@@ -24,8 +24,8 @@ use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{CallError, DeletedRange, EtcdShard, RowHeader, usable_lease};
 
 /// A command may visit this many keys in order to compare or delete them, with keys and values of this size.
-const WORK_KEYS_MAX: usize = 100_000;
-const WORK_BYTES_MAX: usize = 64 << 20;
+pub(super) const WORK_KEYS_MAX: usize = 100_000;
+pub(super) const WORK_BYTES_MAX: usize = 64 << 20;
 
 /// Approximates the memory of a visited key, besides the key itself.
 const KEY_OVERHEAD: usize = 256;

@@ -62,6 +62,8 @@ fn message(input: &[u8]) -> Option<()> {
         round_trip(input, messages::decode_hibernate, messages::encode_hibernate),
         round_trip(input, messages::decode_vote_alone, messages::encode_vote_alone),
         round_trip(input, messages::decode_checked, |report| messages::encode_checked(*report)),
+        round_trip(input, messages::decode_disk_request, |request| messages::encode_disk_request(*request)),
+        round_trip(input, messages::decode_shortage, |shortage| messages::encode_shortage(*shortage)),
         round_trip(input, messages::decode_index, |index| messages::encode_index(*index)),
         round_trip(input, messages::decode_agreement, |agrees| messages::encode_agreement(*agrees)),
         round_trip(

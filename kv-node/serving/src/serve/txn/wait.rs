@@ -63,11 +63,12 @@ pub(in crate::serve) struct Waiter<'q> {
 impl Server {
     /// Returns whether a write must go through [`Server::wait`] instead of being proposed at once.
     pub(in crate::serve) fn is_blocked(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
-        // Only the slow path releases reservations and waits for flow control.
+        // Only the slow path releases reservations, waits for flow control, and reserves disk space.
         let has_reservations = requests::header(request).reserve != 0;
         has_reservations
             || pacing::is_paced(target, request)
             || is_heartbeat(request)
+            || requests::reserve::bulk_deletion(request).is_some()
             || self.is_reserved(request, keys)
             || self.must_yield(target, request, keys)
             || is_locked_out(target, request, keys)

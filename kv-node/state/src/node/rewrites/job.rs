@@ -14,6 +14,7 @@ use kv_node_base::time::now_ms;
 use kv_proto::ids::ShardId;
 use kv_raft::blocking::off_async_threads;
 use kv_raft::data_engine::{Conditions, DataEngine, Demand, Plan, Planner, ReplicaCompaction, Step, Survey};
+use kv_raft::disk_space::floor;
 use kv_raft::ticks;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -22,7 +23,7 @@ use super::Stall;
 use super::pacing::{RecentWrites, Scope, Surveys};
 use super::reencryption::Reencryption;
 use super::replicas::{Candidate, Schedule};
-use crate::node::disk::{floor, node_space};
+use crate::node::disk::node_space;
 use crate::node::shared::NodeShared;
 use crate::node::tenants::measure;
 
@@ -311,9 +312,10 @@ async fn is_exhausted(shared: &Arc<NodeShared>) -> bool {
     has_disk(shared) && shared.blocking(node_space).await.is_ok_and(|space| space.free < floor(shared.disk_free_min()))
 }
 
-/// Returns the space that the next flush leaves. Blocking.
+/// Returns the space that the next flush and the accepted deletions leave. Blocking.
 fn free_bytes(shared: &NodeShared) -> io::Result<u64> {
-    Ok(node_space(shared)?.free.saturating_sub(data(shared).unflushed_bytes()))
+    let pending = data(shared).unflushed_bytes() + data(shared).disk().reserved_bytes();
+    Ok(node_space(shared)?.free.saturating_sub(pending))
 }
 
 /// Returns the free space at which a step is aborted. Within the reserve it leaves room for the deletions that go on
