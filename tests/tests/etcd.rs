@@ -4,6 +4,7 @@
 
 mod audit;
 mod deletions;
+mod full_disks;
 mod history;
 mod leases;
 mod locks;
