@@ -7,6 +7,7 @@
 
 mod confirmation;
 mod keyspaces;
+mod source;
 pub(crate) mod trust;
 pub(crate) mod logins;
 pub(crate) mod options;

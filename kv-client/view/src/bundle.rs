@@ -9,19 +9,19 @@
 use kv_proto::levels::of_catalog;
 use kv_proto::pb::admin::v1::{
     Action, Catalog, GetActivityRequest, GetActivityResponse, Keyspace, KeyspaceListing, ListClusterEventsRequest,
-    ListClusterEventsResponse, ListRequestsRequest, ListRequestsResponse, ListSettingsResponse, ShardListing,
+    ListClusterEventsResponse, ListRequestsRequest, ListRequestsResponse, ListSettingsResponse,
 };
 use serde_json::{Value, json};
 
 use crate::access::mode_name;
 use crate::actions::ActionView;
 use crate::activity::{ActivityView, ClusterEventView, RequestView};
+use crate::assessment::Assessment;
 use crate::doctor::{DiagnosisView, Facts, diagnose};
 use crate::document::FORMAT;
 use crate::human;
 use crate::keyspaces::KeyspaceView;
 use crate::loads::BalanceView;
-use crate::nodes::NodeView;
 use crate::schedules::ScheduleView;
 use crate::settings::SettingView;
 use crate::shards::{Kinds, RangeView, ShardView, kinds};
@@ -82,6 +82,7 @@ pub fn build(sources: Sources) -> Bundle {
         balance.waiting.truncate(colon);
     }
     let kinds = kinds(&facts.keyspaces);
+    let assessment = Assessment::of(&facts.nodes, &facts.shards);
     let mut missing = facts.unanswered.clone();
     let events = part("events", events, &mut missing).events;
     let activity = part("activity", activity, &mut missing);
@@ -96,9 +97,9 @@ pub fn build(sources: Sources) -> Bundle {
         "next_feature_level": next_feature_level,
         "security": mode_name(catalog.security()),
         "doctor": DiagnosisView::of(&diagnose(&facts)),
-        "nodes": facts.nodes.iter().map(|listing| NodeView::of(listing, false)).collect::<Vec<_>>(),
+        "nodes": facts.nodes.iter().map(|listing| assessment.node_view(listing, false)).collect::<Vec<_>>(),
         "keyspaces": facts.keyspaces.iter().map(|keyspace| keyspace_view(keyspace, &catalog)).collect::<Vec<_>>(),
-        "shards": facts.shards.iter().map(|listing| shard_without_keys(listing, &kinds)).collect::<Vec<_>>(),
+        "shards": facts.shards.iter().map(|listing| shard_without_keys(assessment.shard_view(listing, &kinds))).collect::<Vec<_>>(),
         "actions": facts.actions.iter().map(|action| action_without_keys(action, &kinds)).collect::<Vec<_>>(),
         "balance": facts.balance.as_ref().map(BalanceView::of),
         "backup_schedules": facts.schedules.iter()
@@ -136,8 +137,7 @@ fn keyspace_view(keyspace: &Keyspace, catalog: &Catalog) -> KeyspaceView {
 }
 
 /// The bounds of a range keyspace's shards are users' keys.
-fn shard_without_keys(listing: &ShardListing, kinds: &Kinds) -> ShardView {
-    let mut shard = ShardView::of(listing, kinds);
+fn shard_without_keys(mut shard: ShardView) -> ShardView {
     shard.range = RangeView { start: None, start_base64: None, end: None, end_base64: None, ..shard.range };
     shard
 }

@@ -9,7 +9,8 @@
 //! - a suggested command works in this cluster, or follows the step that it needs;
 //! - no suggestion makes things worse: doctor never suggests removing or emptying a node that a quorum needs.
 //!
-//! Not here: gathering facts and printing findings (kvctl, kv-web).
+//! Not here: gathering facts (`gather`); which nodes are sick and which shards available (`assessment`); printing
+//! findings (kvctl, kv-web).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,15 +19,15 @@ use kv_proto::limits::REPLICAS_ROOM;
 use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::admin::v1::{
     Action, ActionState, BackupSchedule, FullTenant, GetBalanceResponse, Keyspace, KeyspaceState, Node, NodeListing,
-    NodeState, NodeStatus, ReplicaRole, ShardListing,
+    NodeState, NodeStatus, ShardListing,
 };
 use kv_proto::phrases::WAITING_FOR;
 
-pub use self::disks::read_only_shards;
-use self::shards::is_unavailable;
+pub use crate::assessment::read_only_shards;
+use crate::assessment::{Assessment, NodeHealth, Sickness, witnesses};
 use crate::document::document;
 use crate::human;
-use crate::shards::{empty_voters, is_joint, leader_of};
+use crate::shards::{empty_voters, is_joint, leader_of, voter_nodes};
 
 mod actions;
 pub mod alerts;
@@ -41,6 +42,7 @@ mod leaders;
 mod memory;
 mod nodes;
 mod old_versions;
+mod outages;
 pub mod redis_keyspaces;
 pub mod redis_values;
 pub mod references;
@@ -48,8 +50,10 @@ mod restarts;
 pub mod restores;
 mod security;
 mod shards;
+mod sickness;
 mod unreachable;
 mod voters;
+mod zones;
 mod ranges;
 pub mod standbys;
 mod storage;
@@ -78,6 +82,8 @@ pub struct Facts {
     pub keyspaces: Vec<Keyspace>,
     /// Each shard's descriptor and the status of its replicas.
     pub shards: Vec<ShardListing>,
+    /// The shards that `shards` omits, because the catalog that lists them is out of date.
+    pub outdated_shards: Vec<u64>,
     /// A slightly earlier sample of `shards`, to distinguish a replica that is catching up from a stalled one. May be
     /// empty.
     pub earlier: Vec<ShardListing>,
@@ -95,7 +101,7 @@ pub struct Facts {
     pub orphaned_keyspaces: Vec<String>,
     /// Tenants that have used up their space quota. Nodes of earlier builds report none.
     pub full_tenants: Vec<FullTenant>,
-    /// The standby keyspaces if there are any, or the error from reading their state.
+    /// The result of reading the standby keyspaces' state directly. Without it, the nodes' reports count.
     pub standbys: Option<Result<Vec<Standby>, String>>,
     /// Whether the queried node has a Redis port. Needed only if a keyspace [blocks](redis_keyspaces::blocks_redis) a
     /// Redis database.
@@ -104,6 +110,13 @@ pub struct Facts {
     pub now_ms: u64,
     /// The numbers by which scripts/cluster knows the nodes that it started, by address.
     pub script_nodes: BTreeMap<String, u32>,
+}
+
+impl Facts {
+    /// Returns whether a keyspace's tenant was erased, so that none of its values can ever be read or checked.
+    pub fn is_erased(&self, keyspace: &Keyspace) -> bool {
+        self.tenants.iter().any(|tenant| tenant.tenant_id == keyspace.tenant_id && tenant.is_erased)
+    }
 }
 
 /// A keyspace that replicates a keyspace of a primary cluster.
@@ -274,6 +287,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
             findings.extend(disks::findings(&cluster));
             findings.extend(disks::filling(&cluster));
         }
+        findings.extend(sickness::findings(&cluster));
         findings.extend(nodes::findings(&cluster));
         findings.extend(restarts::findings(&cluster));
         findings.extend(storage::findings(&cluster));
@@ -282,6 +296,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(security::findings(&cluster));
         findings.extend(shards::findings(&cluster));
         findings.extend(voters::findings(&cluster));
+        findings.extend(zones::findings(&cluster));
         findings.extend(ranges::findings(&cluster));
         findings.extend(few_replicas::findings(&cluster));
         findings.extend(timestamps::findings(&cluster));
@@ -310,6 +325,7 @@ struct ClusterState<'a> {
     facts: &'a Facts,
     nodes: BTreeMap<u64, (&'a Node, Option<&'a NodeStatus>)>,
     running: Vec<&'a Action>,
+    assessment: Assessment,
 }
 
 impl<'a> ClusterState<'a> {
@@ -320,7 +336,7 @@ impl<'a> ClusterState<'a> {
             .map(|(node, status)| (node.node_id, (node, status)))
             .collect();
         let running = facts.actions.iter().filter(|action| action.state() == ActionState::Running).collect();
-        Self { facts, nodes, running }
+        Self { facts, nodes, running, assessment: Assessment::of(&facts.nodes, &facts.shards) }
     }
 
     fn status(&self, node: u64) -> Option<&'a NodeStatus> {
@@ -329,6 +345,26 @@ impl<'a> ClusterState<'a> {
 
     fn is_alive(&self, node: u64) -> bool {
         self.status(node).is_some()
+    }
+
+    /// Returns whether a node is sick and serves no requests. Its finding covers the symptoms.
+    fn is_out_of_service(&self, node: u64) -> bool {
+        self.assessment.node(node).sickness().is_some_and(Sickness::is_out_of_service)
+    }
+
+    /// Returns whether a node answers, and counts towards quorums.
+    fn works(&self, node: u64) -> bool {
+        self.is_alive(node) && !self.is_out_of_service(node)
+    }
+
+    /// Returns whether a node does not answer, and none of the answering nodes receives its heartbeats.
+    fn is_confirmed_down(&self, node: u64) -> bool {
+        self.assessment.node(node) == NodeHealth::Down && witnesses(node, &self.facts.nodes).next().is_none()
+    }
+
+    /// Returns whether a shard has an outage. A new shard has none yet.
+    fn is_unavailable(&self, listing: &ShardListing) -> bool {
+        listing.shard.as_ref().is_some_and(|shard| !shard.creating) && self.assessment.outage(listing).is_some()
     }
 
     fn name(&self, node: u64) -> String {
@@ -347,7 +383,8 @@ impl<'a> ClusterState<'a> {
         let holders: BTreeSet<u64> = replicas_of(listing).map(|replica| replica.node_id).collect();
         let fit = |(id, (node, status)): (&u64, &(&Node, Option<&NodeStatus>))| {
             let status = (*status)?;
-            let fits = node.state() == NodeState::Active && !status.read_only && !holders.contains(id);
+            let is_up = self.assessment.node(*id) == NodeHealth::Up;
+            let fits = is_up && node.state() == NodeState::Active && !status.read_only && !holders.contains(id);
             fits.then_some((status.replicas.len(), *id))
         };
         let mut candidates: Vec<(usize, u64)> = self.nodes.iter().filter_map(fit).collect();
@@ -382,15 +419,12 @@ impl<'a> ClusterState<'a> {
 
     /// Returns whether a majority of a shard's voters is reachable and has its data without this node.
     fn keeps_quorum(&self, listing: &ShardListing, node: u64) -> bool {
-        let voters: Vec<u64> = replicas_of(listing)
-            .filter(|replica| replica.role() == ReplicaRole::Voter)
-            .map(|replica| replica.node_id)
-            .collect();
-        if is_joint(listing) && is_unavailable(listing) {
+        let voters = voter_nodes(listing);
+        if is_joint(listing) && self.is_unavailable(listing) {
             return replicas_of(listing).all(|replica| replica.node_id != node);
         }
         let empty = empty_voters(listing);
-        let others = voters.iter().filter(|voter| **voter != node && self.is_alive(**voter) && !empty.contains(voter));
+        let others = voters.iter().filter(|voter| **voter != node && self.works(**voter) && !empty.contains(voter));
         !voters.contains(&node) || others.count() * 2 > voters.len()
     }
 
@@ -493,6 +527,15 @@ fn catalog(cluster: &ClusterState<'_>) -> Option<Finding> {
             .help("see which nodes answer", "kvctl health")
             .help("if the cluster has just started, check again", "kvctl doctor");
         return Some(found);
+    }
+    if !facts.outdated_shards.is_empty() {
+        let what = format!(
+            "the node that answered has an old catalog, so {} could not be checked: other nodes know of a later \
+             merge, move or deletion",
+            human::shards(&facts.outdated_shards)
+        );
+        let found = finding(Severity::Warning, "catalog-outdated", "cluster", what);
+        return Some(found.help("check again, or ask another node", "kvctl --endpoints HOST:PORT,... doctor"));
     }
     let has_data = facts.keyspaces.iter().any(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
     if has_data || facts.nodes.is_empty() {

@@ -1,13 +1,15 @@
-//! Presentation code shared by kvctl, the REST API and the web console: JSON documents, doctor's findings, and
-//! formatting of numbers, keys and values.
+//! Presentation code shared by kvctl, the REST API and the web console: the assessment of a cluster, doctor's
+//! findings, JSON documents, and formatting of numbers, keys and values.
 //!
-//! Invariants: this crate sends no requests; documents may gain fields but never lose them.
+//! Invariants: this crate opens no connection; documents may gain fields but never lose them.
 //!
 //! Not here: terminal output (kvctl); HTTP and HTML (kv-web).
 
 pub mod bundle;
 pub mod capacity;
+pub mod gather;
 pub mod doctor;
+pub mod assessment;
 pub mod advise;
 pub mod actions;
 pub mod shards;

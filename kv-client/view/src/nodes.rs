@@ -87,6 +87,8 @@ document! {
         answers: bool = status.is_some(),
     }.optional {
         status: NodeStatusView = status.map(NodeStatusView::of),
+        /// Why a running node cannot work: hung_disk, slow_disk, no_inbound_links, no_outbound_links or unresponsive.
+        sickness: &'static str = None,
         unreachable_reason: String = status.is_none().then(|| listing.unreachable_reason.clone()),
         replicas: Vec<HeldView> =
             status.filter(|_| with_replicas).map(|status| status.replicas.iter().map(HeldView::of).collect()),

@@ -1,9 +1,11 @@
 //! JSON documents and text for shards: key range, leader, replicas and replication lag.
 
+mod availability;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::keys::{self, Layout};
 use kv_proto::pb::admin::v1::{
     CheckShardResponse, Keyspace, KeyspaceKind, Replica, ReplicaLag, ReplicaRole, ReplicaStatus, Shard, ShardListing,
@@ -11,6 +13,7 @@ use kv_proto::pb::admin::v1::{
 use kv_proto::replica_status::is_empty;
 use kv_proto::slot::SLOTS;
 
+pub use self::availability::{Outage, ReplicaState, ShardState};
 use crate::document::document;
 use crate::human;
 use crate::text::{self, binary, utf8};
@@ -93,7 +96,28 @@ pub fn range(shard: &Shard, kinds: &Kinds) -> String {
 
 /// Returns the replica that reports being the leader. If several do, the highest term wins.
 pub fn leader_of(listing: &ShardListing) -> Option<&ReplicaStatus> {
-    listing.replicas.iter().filter(|replica| replica.role == "leader").max_by_key(|replica| replica.term)
+    let leaders = listing.replicas.iter().filter(|status| ReplicaState::reported(status) == ReplicaState::Leader);
+    leaders.max_by_key(|status| status.term)
+}
+
+/// Returns whether this is the shard that holds the catalog.
+pub fn is_catalog(listing: &ShardListing) -> bool {
+    listing.shard.as_ref().is_some_and(|shard| shard.shard_id == SYSTEM_SHARD.0)
+}
+
+/// Returns the nodes of a shard's voters according to the catalog.
+pub fn voter_nodes(listing: &ShardListing) -> Vec<u64> {
+    let replicas = listing.shard.iter().flat_map(|shard| &shard.replicas);
+    replicas.filter(|replica| replica.role() == ReplicaRole::Voter).map(|replica| replica.node_id).collect()
+}
+
+/// Returns whether one of a shard's replicas is down.
+pub fn has_down_replica(listing: &ShardListing) -> bool {
+    !listing.replicas.iter().all(is_running)
+}
+
+fn is_running(status: &ReplicaStatus) -> bool {
+    ReplicaState::reported(status) != ReplicaState::Down
 }
 
 /// Returns the size of one copy of a shard. Without a leader, that is its largest replica.
@@ -102,9 +126,10 @@ pub fn data_bytes(listing: &ShardListing) -> u64 {
     leader_of(listing).or_else(largest).map_or(0, |replica| replica.data_bytes)
 }
 
-/// Returns whether a shard's leader cannot reach a majority that accepts its entries.
+/// Returns whether a shard's leader cannot reach a majority that accepts its entries. An assessment also knows of
+/// hung disks.
 pub fn lacks_quorum(listing: &ShardListing) -> bool {
-    leader_of(listing).is_some_and(|leader| leader.no_quorum || needs_empty_voter(listing))
+    ShardState::of(listing, &[]) == ShardState::NoQuorum
 }
 
 /// Returns whether a shard's majority includes an empty voter. That voter answers heartbeats, but no write commits until
@@ -140,7 +165,7 @@ pub fn empty_voters(listing: &ShardListing) -> Vec<u64> {
 /// Returns whether a shard's change of voters is unfinished, according to its leader or else its newest replica. The
 /// shard then needs a majority of both its old and its new voters. Older builds never report that.
 pub fn is_joint(listing: &ShardListing) -> bool {
-    let running = listing.replicas.iter().filter(|status| status.role != "down");
+    let running = listing.replicas.iter().filter(|status| is_running(status));
     let newest = || running.max_by_key(|status| (status.last_index > 0, status.term, status.last_index));
     leader_of(listing).or_else(newest).is_some_and(|status| status.joint)
 }
@@ -167,18 +192,12 @@ pub fn status_of<'a>(listing: &'a ShardListing, replica: &Replica) -> Option<&'a
 
 /// Like [`status_of`], for a replica's ID.
 pub(crate) fn status_by_id(listing: &ShardListing, replica_id: u64) -> Option<&ReplicaStatus> {
-    listing.replicas.iter().find(|status| status.replica_id == replica_id && status.role != "down")
+    listing.replicas.iter().find(|status| status.replica_id == replica_id && is_running(status))
 }
 
 /// The role a replica has, or is to have: `leader`, `follower`, `candidate`, `learner`, `down`.
-pub fn role<'a>(listing: &'a ShardListing, replica: &Replica) -> &'a str {
-    let leads = leader_of(listing).is_some_and(|leader| leader.replica_id == replica.replica_id);
-    match status_of(listing, replica) {
-        _ if leads => "leader",
-        Some(status) if status.role == "leader" => "follower",
-        Some(status) => &status.role,
-        None => "down",
-    }
+pub fn role(listing: &ShardListing, replica: &Replica) -> &'static str {
+    ReplicaState::of(listing, replica).name()
 }
 
 /// Returns a follower's lag in log entries. A new leader counts its whole log until the follower accepts an append,
@@ -204,16 +223,9 @@ pub fn worst_lag(listing: &ShardListing) -> Option<u64> {
     leader_of(listing)?.followers.iter().try_fold(0, |worst, follower| Some(known_lag(listing, follower)?.max(worst)))
 }
 
-/// Returns the name of a shard's state. `asleep` means hibernated.
+/// Returns the name of a shard's state. An assessment also knows of hung disks.
 pub fn state(listing: &ShardListing) -> &'static str {
-    match leader_of(listing) {
-        Some(_) if lacks_quorum(listing) => "no quorum",
-        Some(leader) if !leader.full_node_ids.is_empty() => "read-only",
-        Some(leader) if leader.hibernated => "asleep",
-        Some(_) => "serving",
-        None if listing.shard.as_ref().is_some_and(|shard| shard.creating) => "creating",
-        None => "no leader",
-    }
+    ShardState::of(listing, &[]).name()
 }
 
 fn nodes_of(shard: &Shard, replicas: &[u64]) -> Vec<u64> {
@@ -237,6 +249,8 @@ document! {
         state: &'static str = state(listing),
         /// The nodes whose full disks make the shard refuse writes.
         full_nodes: Vec<u64> = full_nodes(listing).to_vec(),
+        /// The sick nodes that hold a replica.
+        sick_nodes: Vec<u64> = Vec::new(),
         /// The nodes whose voters have not received the shard's data yet.
         empty_nodes: Vec<u64> = empty_voters(listing),
         /// Whether a change of voters is unfinished, so that the shard needs a majority of the old and of the new voters.

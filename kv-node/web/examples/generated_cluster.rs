@@ -97,8 +97,13 @@ fn shards(nodes: u16) -> Vec<pb::ShardListing> {
 }
 
 fn node(node_id: u64, nodes: u64, shards: &[pb::ShardListing]) -> pb::NodeListing {
-    let peer =
-        |node_id| pb::PeerStatus { node_id, connected: !is_down(node_id), round_trip_us: 300, ..Default::default() };
+    let peer = |node_id| pb::PeerStatus {
+        node_id,
+        connected: !is_down(node_id),
+        last_heard_ms: if is_down(node_id) { 600_000 } else { 50 },
+        round_trip_us: 300,
+        ..Default::default()
+    };
     let status = pb::NodeStatus {
         node_id,
         may_lead: true,

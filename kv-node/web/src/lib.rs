@@ -11,6 +11,7 @@ mod console;
 mod rest;
 mod observer;
 mod summary;
+mod source;
 mod restore_checks;
 mod responses;
 mod call;

@@ -10,16 +10,15 @@ use std::time::Duration;
 
 use kv_proto::pb::access::v1::GetCallerResponse;
 use kv_proto::pb::admin::v1::{
-    GetBalanceRequest, GetCatalogRequest, GetCatalogResponse, ListKeyspacesRequest, ListLoadsRequest, ListNodesRequest,
-    ListSettingsRequest, ListShardsRequest, NodeListing, NodeState, ShardListing,
+    ListKeyspacesRequest, ListLoadsRequest, ListShardsRequest, NodeListing, NodeState, ShardListing,
 };
+use kv_view::assessment::Assessment;
 use kv_view::capacity::{CapacityView, LoadFactor, Observations, plan};
-use kv_view::doctor::redis_keyspaces::{blocks_redis, has_redis_port};
 use kv_view::doctor::{Facts, Finding, diagnose};
-use kv_view::human::now_ms;
+use kv_view::gather;
 use kv_view::shards::{Kinds, kinds};
 use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::call::Call;
 use crate::problem::Problem;
@@ -28,14 +27,12 @@ use crate::restore_checks::RestoreChecks;
 const CACHE_TTL: Duration = Duration::from_secs(1);
 /// After a longer gap between polls, first-seen times are reset, because a finding may have cleared and returned.
 const POLL_GAP_MAX: Duration = Duration::from_secs(120);
-/// The balance status is the only part that needs a leader of the catalog shard. Its timeout is short, because users
-/// open the console precisely when there is no leader.
-const BALANCE_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(crate) struct Summary {
     pub(crate) cluster_id: String,
     pub(crate) feature_level: u32,
     pub(crate) facts: Facts,
+    pub(crate) assessment: Assessment,
     pub(crate) kinds: Kinds,
     pub(crate) findings: Vec<Finding>,
     since_ms: BTreeMap<(&'static str, String), u64>,
@@ -48,31 +45,13 @@ impl Summary {
     /// Polls all nodes. `before` is the previous summary.
     pub(crate) async fn take(call: &Call, before: Option<&Self>) -> Result<Self, Problem> {
         let changes = call.shared.changes.load(Ordering::Relaxed);
-        let GetCatalogResponse { catalog, full_tenants, deleted_tenants } = call.ask(GetCatalogRequest {}).await?;
-        let catalog = catalog.unwrap_or_default();
-        let (nodes, shards, balance) = tokio::join!(
-            call.ask(ListNodesRequest {}),
-            call.ask(ListShardsRequest::default()),
-            timeout(BALANCE_TIMEOUT, call.ask(GetBalanceRequest {}))
-        );
+        let sample = gather::sample(call, &ListShardsRequest::default()).await?;
+        let assessment = sample.assess();
+        let cluster_id = sample.catalog.cluster_id.clone();
+        let feature_level = sample.catalog.feature_level;
+        let mut facts = gather::facts(call, sample).await;
         let earlier = before.filter(|before| before.taken.elapsed() >= CACHE_TTL);
-        let mut facts = Facts {
-            nodes: nodes?.nodes,
-            shards: shards?.shards,
-            earlier: earlier.map(|before| before.facts.shards.clone()).unwrap_or_default(),
-            orphaned_keyspaces: kv_view::doctor::references::orphaned_keyspaces(&catalog),
-            keyspaces: catalog.keyspaces,
-            actions: catalog.actions,
-            schedules: catalog.backup_schedules,
-            tenants: [catalog.tenants, deleted_tenants].concat(),
-            full_tenants,
-            balance: balance.ok().and_then(Result::ok),
-            now_ms: now_ms(),
-            ..Facts::default()
-        };
-        if facts.keyspaces.iter().any(blocks_redis) {
-            facts.has_redis_port = has_redis_port(&call.ask(ListSettingsRequest {}).await?.settings);
-        }
+        facts.earlier = earlier.map(|before| before.facts.shards.clone()).unwrap_or_default();
         let findings = diagnose(&facts);
         facts.earlier = Vec::new();
         let since = |finding: &Finding| {
@@ -84,9 +63,10 @@ impl Summary {
         let since_ms = findings.iter().map(since).collect();
         let kinds = kinds(&facts.keyspaces);
         Ok(Self {
-            cluster_id: catalog.cluster_id,
-            feature_level: catalog.feature_level,
+            cluster_id,
+            feature_level,
             facts,
+            assessment,
             kinds,
             findings,
             since_ms,

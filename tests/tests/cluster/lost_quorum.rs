@@ -60,6 +60,11 @@ async fn all_tools_report_no_quorum(cluster: &Cluster, survivor: usize) -> Resul
         let shards = shards_as_listed(&node).await?;
         let served: Vec<&Value> = shards.iter().filter(|shard| appears_to_serve(shard)).collect();
         ensure!(served.is_empty(), "{served:?}");
+        // The node's own status and its metrics change only once each leader has noticed.
+        for shard in &shards {
+            let is_unaware = |replica: &Value| replica["role"] == "leader" && replica["no_quorum"] == false;
+            ensure!(!array(shard, "replicas")?.iter().any(is_unaware), "{shard}");
+        }
         Ok(shards)
     })
     .await?;

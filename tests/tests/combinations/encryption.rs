@@ -32,6 +32,16 @@ async fn encryption_is_invisible_to_transactions_watches_exports_and_redis() -> 
     site.refuses(None, "-k safe export -", "erased").await?;
     let refused = refusal(execute(&site.client.redis(2), "LLEN list").await)?;
     ensure!(refused.contains("erased"), "{refused}");
+    // No later check could read the erased keyspaces either.
+    let report = kv_tests::clients::kvctl::kvctl(&site.cluster.endpoints(), &["doctor", "-o", "json"]).await?.stdout;
+    let report: serde_json::Value = serde_json::from_str(&report)?;
+    for finding in report["findings"].as_array().context("no findings")? {
+        let text = finding["what"].as_str().unwrap_or_default();
+        ensure!(
+            !text.contains("erased") && (finding["problem"] != "restores-unchecked" || !text.contains("safe")),
+            "{report}"
+        );
+    }
     site.cluster.finish().await
 }
 

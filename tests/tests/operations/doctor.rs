@@ -5,6 +5,8 @@ mod commands;
 mod consumers;
 mod resources;
 mod restarts;
+mod sick_nodes;
+mod standbys;
 mod webhook;
 
 use std::collections::BTreeMap;

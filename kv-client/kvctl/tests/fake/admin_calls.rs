@@ -37,12 +37,13 @@ admin! {
             feature_level: fake.state.lock().unwrap().administration.feature_level,
             ..admin::Catalog::default()
         };
+        let catalog = fake.lists().map_or(catalog, |lists| lists.catalog);
         Ok(admin::GetCatalogResponse { catalog: Some(catalog), ..Default::default() })
     };
     list_nodes(ListNodesRequest) -> ListNodesResponse = |fake, _input| {
         let status = Some(fake.listed_status());
         let listing = admin::NodeListing { node: Some(fake.node()), status, ..Default::default() };
-        Ok(admin::ListNodesResponse { nodes: vec![listing] })
+        Ok(admin::ListNodesResponse { nodes: fake.lists().map_or(vec![listing], |lists| lists.nodes) })
     };
     get_node_status(GetNodeStatusRequest) -> GetNodeStatusResponse = |fake, _input| {
         Ok(admin::GetNodeStatusResponse { cluster_id: "fake".into(), status: Some(fake.status()) })
@@ -90,7 +91,7 @@ admin! {
     list_shards(ListShardsRequest) -> ListShardsResponse = |fake, _input| {
         let listing =
             admin::ShardListing { shard: Some(fake.shard()), keyspace: "default".into(), replicas: vec![fake.replica()] };
-        Ok(admin::ListShardsResponse { shards: vec![listing] })
+        Ok(admin::ListShardsResponse { shards: fake.lists().map_or(vec![listing], |lists| lists.shards) })
     };
     add_learner(AddLearnerRequest) -> AddLearnerResponse = |fake, _input| {
         Ok(admin::AddLearnerResponse { action: Some(fake.begin(admin::ActionKind::AddLearner, false)) })

@@ -11,7 +11,16 @@ use super::{Fake, KEYSPACE, SHARD};
 /// The shard that a split makes.
 const NEW_SHARD: u64 = 9;
 
+/// The catalog, nodes and shards of a larger cluster, as one of its nodes returns them.
+#[derive(Clone)]
+pub(crate) struct Lists {
+    pub(crate) catalog: admin::Catalog,
+    pub(crate) nodes: Vec<admin::NodeListing>,
+    pub(crate) shards: Vec<admin::ShardListing>,
+}
+
 pub(super) struct Administration {
+    lists: Option<Lists>,
     pub(super) feature_level: u32,
     pub(super) catalog_version: u64,
     pub(super) is_paused: bool,
@@ -23,11 +32,27 @@ pub(super) struct Administration {
 
 impl Default for Administration {
     fn default() -> Self {
-        Self { feature_level: SPLITS, catalog_version: 0, is_paused: false, is_dry_run: false, calls: Vec::new() }
+        Self {
+            lists: None,
+            feature_level: SPLITS,
+            catalog_version: 0,
+            is_paused: false,
+            is_dry_run: false,
+            calls: Vec::new(),
+        }
     }
 }
 
 impl Fake {
+    /// Returns these lists from now on, instead of those of a single node.
+    pub(crate) fn show(&self, lists: Lists) {
+        self.state.lock().unwrap().administration.lists = Some(lists);
+    }
+
+    pub(super) fn lists(&self) -> Option<Lists> {
+        self.state.lock().unwrap().administration.lists.clone()
+    }
+
     /// Is of a cluster at this feature level.
     pub(crate) fn set_feature_level(&self, level: u32) {
         self.state.lock().unwrap().administration.feature_level = level;

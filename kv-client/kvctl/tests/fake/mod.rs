@@ -26,6 +26,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use administration::Administration;
+pub(crate) use administration::Lists;
 
 const KEYSPACE: KeyspaceId = KeyspaceId(2);
 const SHARD: u64 = 4;

@@ -2,14 +2,13 @@
 //!
 //! Not here: other rules for reachable nodes (`nodes`).
 
-use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::levels::DISK_USAGE;
-use kv_proto::limits::{disk_critical_level, disk_resume_level};
-use kv_proto::pb::admin::v1::{DiskLevel, NodeListing, NodeStatus, ReplicaRole, ShardListing};
+use kv_proto::limits::disk_resume_level;
+use kv_proto::pb::admin::v1::{NodeStatus, ShardListing};
 
 use super::{ClusterState, Finding, Help, Severity, drain, finding, help, old_versions, replicas_of, shared_finding};
+use crate::assessment::read_only_shards;
 use crate::human;
-use crate::shards::{full_nodes, leader_of};
 
 /// Doctor warns when free space is below this multiple of the minimum that a node needs to accept writes.
 const LOW_SPACE_FACTOR: u64 = 2;
@@ -112,29 +111,6 @@ fn pending(garbage_bytes: u64) -> String {
     format!("; deleted values still take {}", human::size(garbage_bytes))
 }
 
-/// Returns the data shards in which full disks leave no voter that accepts writes, or no majority that stores them.
-pub fn read_only_shards<'a>(shards: impl IntoIterator<Item = &'a ShardListing>, nodes: &[NodeListing]) -> Vec<u64> {
-    let status_of = |id: u64| nodes.iter().filter_map(|node| node.status.as_ref()).find(|status| status.node_id == id);
-    let read_only = shards.into_iter().filter(|listing| {
-        let voters = replicas_of(listing).filter(|replica| replica.role() == ReplicaRole::Voter);
-        let voters: Vec<_> = voters.map(|voter| status_of(voter.node_id)).collect();
-        let is_reported = leader_of(listing).is_some()
-            && voters.iter().flatten().all(|voter| voter.disk_level() != DiskLevel::Unspecified);
-        !full_nodes(listing).is_empty() || (!is_reported && lacks_space(&voters))
-    });
-    let ids = read_only.filter_map(|listing| Some(listing.shard.as_ref()?.shard_id));
-    ids.filter(|id| *id != SYSTEM_SHARD.0).collect()
-}
-
-/// Estimates what a shard does not report, because it has no leader or runs older builds. A voter without a status is
-/// down.
-fn lacks_space(voters: &[Option<&NodeStatus>]) -> bool {
-    let running = || voters.iter().flatten();
-    let storing = running().filter(|status| status.disk_free_bytes >= disk_critical_level(status.disk_free_min_bytes));
-    running().any(|status| status.read_only)
-        && (running().all(|status| status.read_only) || storing.count() <= voters.len() / 2)
-}
-
 /// Names the shards of these full nodes that no other node keeps writable.
 fn blocked_writes(cluster: &ClusterState<'_>, ids: &[u64]) -> String {
     let is_affected = |listing: &&ShardListing| replicas_of(listing).any(|replica| ids.contains(&replica.node_id));
@@ -204,24 +180,9 @@ fn finding_of(cluster: &ClusterState<'_>, disk: &LowDisk<'_>, ids: &[u64]) -> Fi
 
 #[cfg(test)]
 mod tests {
-    use kv_proto::pb::admin::v1::{NodeStatus, StorageStatus};
+    use kv_proto::pb::admin::v1::StorageStatus;
 
     use super::super::tests::{healthy, names, status, text};
-    use super::lacks_space;
-
-    #[test]
-    fn a_shard_is_read_only_if_full_and_dead_voters_leave_no_majority() {
-        let node = |free| NodeStatus {
-            disk_free_bytes: free,
-            disk_free_min_bytes: 100,
-            read_only: free < 100,
-            ..Default::default()
-        };
-        let nodes = [500, 80, 30].map(node);
-        let [well, low, full] = nodes.each_ref().map(Some);
-        let voters = [[well, well, full], [well, low, None], [None; 3], [well, full, None], [low; 3]];
-        assert_eq!(voters.map(|voters| lacks_space(&voters)), [false, false, false, true, true]);
-    }
 
     #[test]
     fn a_full_disk_names_the_deleted_values_that_it_has_not_freed() {

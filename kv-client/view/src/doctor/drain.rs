@@ -4,8 +4,8 @@
 
 use kv_proto::pb::admin::v1::{NodeState, ShardListing};
 
-use super::shards::{is_catalog, is_unavailable};
 use super::{ClusterState, Help, help, replicas_of};
+use crate::shards::is_catalog;
 
 /// Returns the steps that move all replicas off a node, or none if that is impossible or under way. `when` begins the
 /// text of the first step.
@@ -14,8 +14,9 @@ pub(super) fn steps(cluster: &ClusterState<'_>, node: u64, when: &str) -> Vec<He
     let is_held = |listing: &&ShardListing| replicas_of(listing).any(|replica| replica.node_id == node);
     let held: Vec<&ShardListing> = shards.iter().filter(is_held).collect();
     let is_active = cluster.nodes.get(&node).is_some_and(|(node, _)| node.state() == NodeState::Active);
-    let is_blocked = shards.iter().any(|listing| (is_held(&listing) || is_catalog(listing)) && is_unavailable(listing));
-    if !is_active || is_blocked || held.is_empty() {
+    let is_blocked =
+        shards.iter().any(|listing| (is_held(&listing) || is_catalog(listing)) && cluster.is_unavailable(listing));
+    if !is_active || is_blocked || cluster.is_out_of_service(node) || held.is_empty() {
         return Vec::new();
     }
     let drain = format!("kvctl node drain {node}");

@@ -5,10 +5,11 @@
 //!
 //! Not here: shards with fewer voters than their keyspace's replication factor (`shards`).
 
-use kv_proto::pb::admin::v1::{Keyspace, KeyspaceState, NodeState, ReplicaRole, ShardListing};
+use kv_proto::pb::admin::v1::{Keyspace, KeyspaceState, NodeState};
 
-use super::{ClusterState, Finding, Severity, finding, replicas_of};
+use super::{ClusterState, Finding, Severity, finding};
 use crate::human;
+use crate::shards::voter_nodes;
 
 /// The fewest voters with which a shard survives the loss of a node.
 const VOTERS_MIN: usize = 3;
@@ -30,7 +31,7 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
 fn finding_of(cluster: &ClusterState<'_>, keyspace: &Keyspace, active: &[u64]) -> Option<Finding> {
     let shards = cluster.facts.shards.iter().filter_map(|listing| {
         let shard = listing.shard.as_ref().filter(|shard| shard.keyspace_id == keyspace.keyspace_id)?;
-        (!shard.fewer_voters && voters(listing).len() < VOTERS_MIN).then_some((shard.shard_id, listing))
+        (!shard.fewer_voters && voter_nodes(listing).len() < VOTERS_MIN).then_some((shard.shard_id, listing))
     });
     let mut shards: Vec<_> = shards.collect();
     shards.sort_by_key(|(id, _)| *id);
@@ -43,7 +44,7 @@ fn finding_of(cluster: &ClusterState<'_>, keyspace: &Keyspace, active: &[u64]) -
         human::shards(&ids),
         active.len()
     );
-    let current = voters(listing);
+    let current = voter_nodes(listing);
     let mut wanted = Vec::new();
     for node in current.iter().chain(&cluster.candidates(listing)).chain(active) {
         if wanted.len() < VOTERS_MIN && !wanted.contains(node) {
@@ -63,11 +64,6 @@ fn finding_of(cluster: &ClusterState<'_>, keyspace: &Keyspace, active: &[u64]) -
                 command(&current) + " --force quorum",
             ),
     )
-}
-
-/// Returns the nodes of a shard's voters.
-fn voters(listing: &ShardListing) -> Vec<u64> {
-    replicas_of(listing).filter(|replica| replica.role() == ReplicaRole::Voter).map(|replica| replica.node_id).collect()
 }
 
 #[cfg(test)]

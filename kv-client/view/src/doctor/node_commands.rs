@@ -41,6 +41,17 @@ impl ClusterState<'_> {
         }
     }
 
+    /// Returns the command that ends a node's process, even if its shutdown hangs.
+    pub(super) fn kill(&self, node: u64) -> String {
+        match self.platform_of(node) {
+            Platform::Kubernetes(pod) => pod.kubectl(&format!("delete pod {} --grace-period 1", pod.name)),
+            Platform::Compose(service) => format!("docker compose kill {service}"),
+            Platform::Docker => "docker kill CONTAINER".to_owned(),
+            Platform::Script(number) => format!("scripts/cluster kill {number}"),
+            Platform::Machine => "systemctl stop kv-node  # on its machine".to_owned(),
+        }
+    }
+
     /// Returns the command that shows why a node's previous process ended.
     pub(super) fn last_exit(&self, node: u64) -> String {
         let events = "docker events --since 24h --until 0s --filter event=oom --filter event=die";

@@ -9,6 +9,7 @@ use kv_proto::levels::LIVE_LIMITS;
 use kv_proto::pb::admin::v1::{NodeState, NodeStatus, RefusedProcess};
 
 use super::{ADDRESS_PLACEHOLDER, ClusterState, Finding, Severity, finding, shared_finding, unreachable};
+use crate::assessment::NodeHealth;
 use crate::human;
 
 /// Time services keep clocks within a few milliseconds, so even half of this offset means that one is not working.
@@ -18,8 +19,10 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (&id, &(node, status)) in &cluster.nodes {
         match status {
-            None => findings.push(refused(cluster, id).next().unwrap_or_else(|| unreachable::finding_of(cluster, id))),
-            Some(_) => findings.extend(refused(cluster, id)),
+            None if cluster.assessment.node(id) == NodeHealth::Down => {
+                findings.push(refused(cluster, id).next().unwrap_or_else(|| unreachable::finding_of(cluster, id)));
+            }
+            None | Some(_) => findings.extend(refused(cluster, id)),
         }
         if node.state() == NodeState::Draining && status.is_some() {
             let what = format!("{} is being drained", cluster.name(id));
@@ -52,7 +55,7 @@ fn refused<'a>(cluster: &'a ClusterState<'_>, id: u64) -> impl Iterator<Item = F
             let known =
                 cluster.nodes.values().find(|(node, _)| node.address == address && !node.http_address.is_empty());
             let http = known.map_or(ADDRESS_PLACEHOLDER, |(node, _)| node.http_address.as_str());
-            let (severity, consequence) = match cluster.is_alive(id) {
+            let (severity, consequence) = match cluster.assessment.node(id) != NodeHealth::Down {
                 true => (Severity::Warning, format!("{} is another process and is not affected", cluster.name(id))),
                 false => (Severity::Critical, "the node does not participate in the cluster".to_owned()),
             };
@@ -103,7 +106,8 @@ fn connection_limits<'a>(cluster: &'a ClusterState<'_>) -> impl Iterator<Item = 
 fn leading(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let mut by_reason: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for (id, (_, status)) in &cluster.nodes {
-        // Disks and clocks have rules of their own.
+        // Sickness, full disks and clocks have rules of their own.
+        let status = status.filter(|_| cluster.assessment.node(*id) == NodeHealth::Up);
         if let Some(status) = status.filter(|status| !status.may_lead && !status.read_only && !is_off(status)) {
             by_reason.entry(&status.may_not_lead_reason).or_default().push(*id);
         }
@@ -130,8 +134,9 @@ fn clocks(cluster: &ClusterState<'_>) -> Vec<Finding> {
         .filter_map(|(id, (_, status))| Some((*id, (*status)?)))
         .filter(|(_, status)| is_off(status))
         .collect();
+    let is_up = |id: u64| cluster.assessment.node(id) == NodeHealth::Up;
     let blamed: Vec<&(u64, &NodeStatus)> =
-        off.iter().filter(|(_, status)| !status.may_lead && !status.read_only).collect();
+        off.iter().filter(|(id, status)| !status.may_lead && !status.read_only && is_up(*id)).collect();
     let advice = "timedatectl timesync-status";
     if blamed.is_empty() {
         let Some(worst) = off.iter().map(|(_, status)| status.clock_offset_ms.unsigned_abs()).max() else {
@@ -163,6 +168,7 @@ fn links(cluster: &ClusterState<'_>) -> Vec<Finding> {
         let unreachable = peers.filter(|peer| !peer.connected && peer.node_id != id && cluster.is_alive(peer.node_id));
         broken_links.extend(unreachable.map(|peer| (id, peer.node_id)));
     }
+    broken_links.retain(|(from, to)| !cluster.is_out_of_service(*from) && !cluster.is_out_of_service(*to));
     let mut findings = Vec::new();
     while let Some((node, peers)) = most_cut_off(&broken_links) {
         let name = cluster.name(node);

@@ -3,18 +3,17 @@
 //!
 //! Invariants: shards with the same problem and cause share one finding.
 //!
-//! Not here: nodes (`nodes`), leader placement (`leaders`).
+//! Not here: nodes (`nodes`), the wording of outages (`outages`), leader placement (`leaders`).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{KeyspaceState, Replica, ReplicaRole, Shard, ShardListing};
 
-use super::{ClusterState, Finding, Severity, drain, finding, leader_of};
+use super::{ClusterState, Finding, Severity, drain, finding, leader_of, outages};
 use crate::human;
-use crate::shards::{follower_lag, status_by_id};
+use crate::shards::{Outage, follower_lag, is_catalog, status_by_id};
 
 /// In log entries. A follower under full load is a few hundred behind; this many take noticeable time to catch up.
 const LAG_MAX: u64 = 1000;
@@ -34,10 +33,10 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
         if shard.creating {
             continue;
         }
-        let stopped = leadership(listing, shard);
+        let stopped = cluster.assessment.outage(listing);
         let serves = stopped.is_none();
         let idle = down_replicas(cluster, listing, shard);
-        for problem in stopped.into_iter().chain(idle) {
+        for problem in stopped.map(ShardProblem::Unavailable).into_iter().chain(idle) {
             problems.entry(problem).or_default().push(listing);
         }
         if serves {
@@ -51,8 +50,10 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
         wrong.extend(wrong_replicas(cluster, listing, shard));
         wrong.extend(old_lock(listing, shard));
     }
-    let mut explained: Vec<(Finding, usize)> =
-        problems.iter().map(|(problem, shards)| (explain_in_parts(cluster, problem, shards), shards.len())).collect();
+    let mut explained: Vec<(Finding, usize)> = problems
+        .iter()
+        .filter_map(|(problem, shards)| Some((explain_in_parts(cluster, problem, shards)?, shards.len())))
+        .collect();
     // The console's overview shows only the first finding, so the largest outage comes first.
     explained.sort_by_key(|(finding, shards)| Reverse(finding.is_outage().then_some(*shards)));
     let mut findings: Vec<Finding> = explained.into_iter().map(|(finding, _)| finding).collect();
@@ -65,18 +66,17 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
 /// A shard's problem and its cause. Findings are grouped by this value.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ShardProblem {
-    /// The voters on the `missing` nodes are down, and `needed` of them must return.
-    NoQuorum { missing: Vec<u64>, needed: usize },
-    /// There is no leader although `alive` of the `voters` are reachable.
-    NoLeader { alive: usize, voters: usize },
-    /// The leader on this node cannot reach a majority although doctor reaches `alive` of the `voters`.
-    CutOff { leader: u64, alive: usize, voters: usize },
-    /// The leader has committed nothing since its election, because its majority needs the `full` nodes.
-    NoSpace { full: Vec<u64> },
+    Unavailable(Outage),
     /// The shard has fewer voters than its keyspace's replication factor.
-    UnderReplicated { have: usize, want: usize, remedy: Remedy },
+    UnderReplicated {
+        have: usize,
+        want: usize,
+        remedy: Remedy,
+    },
     /// A replica is down although its node is reachable.
-    ReplicaDown { node: u64 },
+    ReplicaDown {
+        node: u64,
+    },
 }
 
 /// How to give a shard another voter.
@@ -125,32 +125,6 @@ fn voters_of(shard: &Shard) -> impl Iterator<Item = &Replica> {
     shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter)
 }
 
-/// Whether [`findings`] reports an outage of this shard.
-pub(super) fn is_unavailable(listing: &ShardListing) -> bool {
-    listing.shard.as_ref().is_some_and(|shard| !shard.creating && leadership(listing, shard).is_some())
-}
-
-/// Checks that a shard has a quorum and a leader.
-fn leadership(listing: &ShardListing, shard: &Shard) -> Option<ShardProblem> {
-    let (alive, gone): (Vec<&Replica>, Vec<&Replica>) =
-        voters_of(shard).partition(|voter| status_by_id(listing, voter.replica_id).is_some());
-    let voters = alive.len() + gone.len();
-    if alive.len() * 2 <= voters && voters > 0 {
-        let mut missing: Vec<u64> = gone.iter().map(|voter| voter.node_id).collect();
-        missing.sort_unstable();
-        return Some(ShardProblem::NoQuorum { missing, needed: voters / 2 + 1 - alive.len() });
-    }
-    let alive = alive.len();
-    match leader_of(listing) {
-        None => Some(ShardProblem::NoLeader { alive, voters }),
-        Some(leader) if leader.no_quorum && !leader.full_node_ids.is_empty() => {
-            Some(ShardProblem::NoSpace { full: leader.full_node_ids.clone() })
-        }
-        Some(leader) if leader.no_quorum => Some(ShardProblem::CutOff { leader: leader.node_id, alive, voters }),
-        Some(_) => None,
-    }
-}
-
 /// Checks that a shard has as many voters as its keyspace's replication factor.
 fn voters(cluster: &ClusterState<'_>, listing: &ShardListing, shard: &Shard) -> Option<ShardProblem> {
     let keyspace = cluster.facts.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == shard.keyspace_id)?;
@@ -179,27 +153,20 @@ fn down_replicas(cluster: &ClusterState<'_>, listing: &ShardListing, shard: &Sha
 }
 
 /// Explains a problem. In an outage, the catalog and the other shards each get a part.
-fn explain_in_parts(cluster: &ClusterState<'_>, problem: &ShardProblem, shards: &[&ShardListing]) -> Finding {
+fn explain_in_parts(cluster: &ClusterState<'_>, problem: &ShardProblem, shards: &[&ShardListing]) -> Option<Finding> {
     let of = |shards: &[&ShardListing]| explain(cluster, problem, &AffectedShards::new(shards));
-    let whole = of(shards);
+    let whole = of(shards)?;
     let (catalog, others): (Vec<&ShardListing>, Vec<&ShardListing>) =
         shards.iter().copied().partition(|listing| is_catalog(listing));
     if !whole.is_outage() || catalog.is_empty() || others.is_empty() {
-        return whole;
+        return Some(whole);
     }
-    Finding { parts: vec![of(&catalog), of(&others)], ..whole }
+    Some(Finding { parts: vec![of(&catalog)?, of(&others)?], ..whole })
 }
 
-pub(super) fn is_catalog(listing: &ShardListing) -> bool {
-    listing.shard.as_ref().is_some_and(|shard| shard.shard_id == SYSTEM_SHARD.0)
-}
-
-fn explain(cluster: &ClusterState<'_>, problem: &ShardProblem, shards: &AffectedShards) -> Finding {
-    match problem {
-        ShardProblem::NoQuorum { missing, needed } => no_quorum(cluster, shards, missing, *needed),
-        ShardProblem::NoLeader { alive, voters } => no_leader(shards, *alive, *voters),
-        ShardProblem::CutOff { leader, alive, voters } => cut_off(cluster, shards, *leader, *alive, *voters),
-        ShardProblem::NoSpace { full } => no_space(cluster, shards, full),
+fn explain(cluster: &ClusterState<'_>, problem: &ShardProblem, shards: &AffectedShards) -> Option<Finding> {
+    Some(match problem {
+        ShardProblem::Unavailable(outage) => outages::finding_of(cluster, outage, shards)?,
         ShardProblem::UnderReplicated { have, want, remedy } => {
             under_replicated(cluster, shards, *have, *want, *remedy)
         }
@@ -213,73 +180,7 @@ fn explain(cluster: &ClusterState<'_>, problem: &ShardProblem, shards: &Affected
                 format!("kvctl node status {node}"),
             )
         }
-    }
-}
-
-fn no_quorum(cluster: &ClusterState<'_>, shards: &AffectedShards, missing: &[u64], needed: usize) -> Finding {
-    let names: Vec<String> = missing.iter().map(|node| cluster.name(*node)).collect();
-    let (pronoun, serve) = if shards.ids.len() == 1 { ("its", "It serves") } else { ("their", "They serve") };
-    let catalog = if shards.ids.contains(&SYSTEM_SHARD.0) {
-        ". Shard 1 is the catalog: keyspaces, users and settings cannot be changed, and no replica is replaced"
-    } else {
-        ""
-    };
-    let what = format!(
-        "{} {} lost {pronoun} quorum, because {} {} not answer. {serve} neither writes nor linearizable reads{catalog}",
-        shards.title,
-        shards.verbs.0,
-        human::list(&names),
-        if missing.len() == 1 { "does" } else { "do" },
-    );
-    let (when, start) = cluster.start(missing.first().copied().unwrap_or_default());
-    let back = match missing.len() == needed {
-        true if needed == 1 => when.to_owned(),
-        true => "bring them all back, this one first".to_owned(),
-        false => format!("bring {needed} of them back, for example this one"),
-    };
-    let lost: Vec<String> = cluster.nodes.keys().filter(|node| !cluster.is_alive(**node)).map(u64::to_string).collect();
-    finding(Severity::Critical, "no-quorum", shards.subject(), what).help(back, start).help(
-        "only if they are permanently lost: save the data (docs/troubleshooting.md), stop the survivors, and run this \
-         on each; it shows what may be lost, and asks",
-        cluster.recover(&lost.join(",")),
-    )
-}
-
-fn no_leader(shards: &AffectedShards, alive: usize, voters: usize) -> Finding {
-    let what = format!("{} {} no leader, though {alive} of {voters} voters answer", shards.title, shards.verbs.0);
-    let id = shards.first();
-    finding(Severity::Critical, "no-leader", shards.subject(), what)
-        .help(
-            "an election takes a second, or several syncs on slow disks; check again",
-            format!("kvctl shard describe {id}"),
-        )
-        .help("if it lasts, look for nodes that refuse to lead or do not reach their peers", "kvctl node status")
-}
-
-fn cut_off(cluster: &ClusterState<'_>, shards: &AffectedShards, leader: u64, alive: usize, voters: usize) -> Finding {
-    let node = cluster.name(leader);
-    let what = format!(
-        "{} {} no quorum: the leader on {node} cannot reach a majority, though {alive} of {voters} voters are \
-         reachable from here",
-        shards.title, shards.verbs.0
-    );
-    finding(Severity::Critical, "no-quorum", shards.subject(), what)
-        .help("restarted nodes reconnect within seconds; check again", "kvctl doctor")
-        .help(format!("check the network and firewall of node {leader}"), format!("kvctl node status {leader}"))
-}
-
-fn no_space(cluster: &ClusterState<'_>, shards: &AffectedShards, full: &[u64]) -> Finding {
-    let what = format!(
-        "{} {} no quorum, because the disk of {} is full and too few other voters run: writes and linearizable reads \
-         are refused",
-        shards.title,
-        shards.verbs.0,
-        cluster.names(full)
-    );
-    let node = full.first().copied().unwrap_or_default();
-    finding(Severity::Critical, "no-quorum", shards.subject(), what)
-        .help("free disk space; this shows the data directory", format!("kvctl node status {node}"))
-        .help("or bring back a node that is down", "kvctl node list")
+    })
 }
 
 fn under_replicated(
@@ -359,7 +260,7 @@ fn lags(cluster: &ClusterState<'_>, listing: &ShardListing, shard: &Shard) -> Ve
         .and_then(leader_of);
     let mut lags = Vec::new();
     for replica in &shard.replicas {
-        if replica.replica_id == leader.replica_id || !cluster.is_alive(replica.node_id) {
+        if replica.replica_id == leader.replica_id || !cluster.works(replica.node_id) {
             continue;
         }
         let follower = leader.followers.iter().find(|follower| follower.replica_id == replica.replica_id);

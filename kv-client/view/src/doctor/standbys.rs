@@ -1,22 +1,46 @@
 //! Doctor rule for standby keyspaces that lag behind their primary cluster.
+//!
+//! Not here: measuring the lag (kv-node-admin, `standbys`).
+
+use kv_proto::pb::admin::v1::{Keyspace, LinkRole};
 
 use super::{ClusterState, Finding, Severity, Standby, finding};
 use crate::human;
 
 /// With the default interval a checkpoint is stored at least every ten seconds, and another process takes over after
-/// twelve.
+/// twelve. The alert rules for Prometheus use the same value.
 pub const BEHIND_MS: u64 = 60_000;
 
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
-    match &cluster.facts.standbys {
-        None => Vec::new(),
-        Some(Ok(standbys)) => standbys.iter().filter_map(|standby| behind(standby, cluster.facts.now_ms)).collect(),
-        Some(Err(why)) => {
-            let what = format!("the replication lag of standby keyspaces is unknown: {why}");
-            let found = finding(Severity::Note, "standby-unknown", "cluster", what);
-            vec![found.help("check as a user who may read them", "kvctl replicate status")]
+    let facts = cluster.facts;
+    let read = facts.standbys.as_ref().and_then(|read| read.as_ref().ok());
+    let mut findings = Vec::new();
+    let mut is_any_unknown = false;
+    for keyspace in facts.keyspaces.iter().filter(|keyspace| is_standby(keyspace) && !facts.is_erased(keyspace)) {
+        let direct = read.and_then(|standbys| standbys.iter().find(|standby| standby.name == keyspace.name));
+        match direct.cloned().or_else(|| reported(cluster, keyspace)) {
+            Some(standby) => findings.extend(behind(&standby, facts.now_ms)),
+            None => is_any_unknown = true,
         }
     }
+    if is_any_unknown && let Some(Err(why)) = &facts.standbys {
+        let what = format!("the replication lag of standby keyspaces is unknown: {why}");
+        let found = finding(Severity::Note, "standby-unknown", "cluster", what);
+        findings.push(found.help("check as a user who may read them", "kvctl replicate status"));
+    }
+    findings
+}
+
+/// Returns whether a keyspace replicates a keyspace of another cluster.
+pub fn is_standby(keyspace: &Keyspace) -> bool {
+    keyspace.link.as_ref().is_some_and(|link| matches!(link.role(), LinkRole::Follows | LinkRole::Merges))
+}
+
+/// Returns the newest report of the nodes. Two report a standby briefly after a leader transfer.
+fn reported(cluster: &ClusterState<'_>, keyspace: &Keyspace) -> Option<Standby> {
+    let reports = cluster.nodes.values().filter_map(|(_, status)| *status).flat_map(|status| &status.standbys);
+    let reached_ms = reports.filter(|report| report.keyspace == keyspace.name).map(|report| report.reached_ms).max()?;
+    Some(Standby { name: keyspace.name.clone(), address: keyspace.link.as_ref()?.address.clone(), reached_ms })
 }
 
 fn behind(standby: &Standby, now_ms: u64) -> Option<Finding> {

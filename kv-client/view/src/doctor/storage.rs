@@ -1,11 +1,12 @@
 //! Doctor rules for a disk that does not keep up with the writes: slow syncs, and compactions that fall behind.
 //!
-//! Not here: disk space (`disks`).
+//! Not here: disk space (`disks`); a disk that hangs (`sickness`).
 
 use kv_proto::levels::CALLER_RATE_LIMITS;
-use kv_proto::pb::admin::v1::StorageStatus;
+use kv_proto::pb::admin::v1::{StorageStatus, UnfitCause};
 
 use super::{ClusterState, Finding, Severity, drain, finding};
+use crate::assessment::Sickness;
 use crate::human;
 
 /// A write waits for one or two syncs, and a healthy disk needs a few milliseconds for each.
@@ -14,19 +15,28 @@ const SLOW_SYNC_US: u64 = 250_000;
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (&id, &(_, status)) in &cluster.nodes {
-        let Some(storage) = status.and_then(|status| status.storage.as_ref()) else { continue };
-        let found = slow_disk(cluster, id, storage).into_iter().chain(compaction_behind(cluster, id, storage));
+        let storage = status.and_then(|status| status.storage.as_ref());
+        let behind = storage.and_then(|storage| compaction_behind(cluster, id, storage));
+        let found = slow_disk(cluster, id, storage).into_iter().chain(behind);
         findings.extend(found.map(|found| found.of_nodes(&[id])));
     }
     findings
 }
 
-fn slow_disk(cluster: &ClusterState<'_>, id: u64, storage: &StorageStatus) -> Option<Finding> {
-    (storage.log_sync_us >= SLOW_SYNC_US).then(|| {
-        let name = cluster.name(id);
-        let time = human::micros(storage.log_sync_us);
-        let what =
-            format!("the disk of {name} takes {time} to sync the log, which delays the writes that need this node");
+fn slow_disk(cluster: &ClusterState<'_>, id: u64, storage: Option<&StorageStatus>) -> Option<Finding> {
+    let name = cluster.name(id);
+    let what = match cluster.assessment.node(id).sickness() {
+        Some(sickness @ Sickness::Unfit(unfitness)) if unfitness.cause() == UnfitCause::SlowDisk => {
+            let time = human::micros(unfitness.sync_ms.saturating_mul(1000));
+            Some(format!("{name} is sick: {} ({time} per sync), so it leads no shards", sickness.description()))
+        }
+        _ if cluster.assessment.hung_nodes.contains(&id) => None,
+        _ => storage.filter(|storage| storage.log_sync_us >= SLOW_SYNC_US).map(|storage| {
+            let time = human::micros(storage.log_sync_us);
+            format!("the disk of {name} takes {time} to sync the log, which delays the writes that need this node")
+        }),
+    };
+    what.map(|what| {
         finding(Severity::Warning, "disk-slow", "", what)
             .help("on its machine, look for throttling or another user of the disk", "iostat -x 1")
             .help_all(drain::steps(cluster, id, "or"))

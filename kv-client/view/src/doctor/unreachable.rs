@@ -1,7 +1,7 @@
 //! Doctor rule for an unreachable node: how long it has been down, which shards are affected, whether the cluster will
 //! replace its replicas automatically, and what the operator can do.
 //!
-//! Not here: reachable nodes (`nodes`); the findings of the affected shards (`shards`).
+//! Not here: reachable nodes (`nodes`); sick nodes (`sickness`); the findings of the affected shards (`shards`).
 
 use std::time::Duration;
 
@@ -9,7 +9,6 @@ use kv_proto::pb::admin::v1::{NodeSilence, NodeState, ReplicaRole, ShardListing}
 use kv_proto::phrases;
 
 use super::platform::Platform;
-use super::shards::is_unavailable;
 use super::{ClusterState, Finding, Severity, finding, replicas_of};
 use crate::human;
 
@@ -24,7 +23,7 @@ pub(super) fn finding_of(cluster: &ClusterState<'_>, id: u64) -> Finding {
     let because = reason(cluster, id);
     let shards = voted_on(cluster, id);
     let ids: Vec<u64> = shards.iter().filter_map(|listing| Some(listing.shard.as_ref()?.shard_id)).collect();
-    let consequence = consequence(&shards);
+    let consequence = consequence(cluster, &shards);
     let node = cluster.nodes.get(&id).map(|(node, _)| *node);
     let is_lost = node.is_some_and(|node| node.state() == NodeState::Lost);
     let silence = node.and_then(|node| node.silence);
@@ -39,6 +38,10 @@ pub(super) fn finding_of(cluster: &ClusterState<'_>, id: u64) -> Finding {
     let outlook = outlook.map(|outlook| format!(". {outlook}")).unwrap_or_default();
     let what = format!("{} {verb}{because}: {consequence}{outlook}", cluster.name(id));
     let severity = if ids.is_empty() { Severity::Warning } else { Severity::Critical };
+    if !is_lost && !cluster.is_confirmed_down(id) {
+        let when = "another node has just heard from it: if it is still running, check the network and firewall, then";
+        return finding(severity, problem, format!("node {id}"), what).help(when, "kvctl doctor");
+    }
     let (when, start) = cluster.start(id);
     let found = finding(severity, problem, format!("node {id}"), what).help_if(!is_lost, when, start);
     let remove = format!("kvctl node remove {id} --force not-drained");
@@ -64,10 +67,19 @@ pub(super) fn finding_of(cluster: &ClusterState<'_>, id: u64) -> Finding {
     found.help("if its data is permanently lost, add a replacement node", cluster.add_node()).help("and then", remove)
 }
 
+/// Describes the effect of a sick node on its shards, as further sentences. Empty if it has no voter.
+pub(super) fn effect(cluster: &ClusterState<'_>, id: u64) -> String {
+    let shards = voted_on(cluster, id);
+    let silence = cluster.nodes.get(&id).and_then(|(node, _)| node.silence);
+    let consequence = (!shards.is_empty()).then(|| consequence(cluster, &shards));
+    let sentences = consequence.into_iter().chain(silence.and_then(|silence| outlook(cluster, id, &shards, silence)));
+    sentences.map(|sentence| format!(". {sentence}")).collect::<Vec<_>>().concat()
+}
+
 /// The state of the shards that have a voter on the node. An unavailable shard is not described as merely short of a
 /// replica.
-fn consequence(shards: &[&ShardListing]) -> String {
-    let unavailable = shards.iter().filter(|listing| is_unavailable(listing)).count();
+fn consequence(cluster: &ClusterState<'_>, shards: &[&ShardListing]) -> String {
+    let unavailable = shards.iter().filter(|listing| cluster.is_unavailable(listing)).count();
     let outage = match unavailable {
         0 => None,
         1 => Some("1 shard with a replica on it is unavailable".to_owned()),
@@ -91,7 +103,7 @@ fn given_up(cluster: &ClusterState<'_>, id: u64) -> Finding {
 }
 
 /// Returns the connection error that the reporting node saw, in parentheses.
-fn reason(cluster: &ClusterState<'_>, id: u64) -> String {
+pub(super) fn reason(cluster: &ClusterState<'_>, id: u64) -> String {
     let listing = cluster.facts.nodes.iter().find(|listing| listing.node.as_ref().is_some_and(|n| n.node_id == id));
     let reason = listing.map_or("", |listing| listing.unreachable_reason.as_str());
     // Drop the retry time from kv-client's message: it matters only to the reporting node.
@@ -136,7 +148,8 @@ fn outlook(cluster: &ClusterState<'_>, id: u64, shards: &[&ShardListing], silenc
     Some(match silence.max_ms.saturating_sub(silence.counted_ms) {
         0 => format!("{which} will now get a replacement on another node"),
         left => format!(
-            "{which} will get a replacement on another node if it stays unreachable for {} more",
+            "{which} will get a replacement on another node if it stays {} for {} more",
+            if cluster.is_out_of_service(id) { "sick" } else { "unreachable" },
             human::duration(Duration::from_millis(left))
         ),
     })

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use kv_proto::pb::admin::v1::ShardListing;
 
-use super::shards::{AffectedShards, is_unavailable};
+use super::shards::AffectedShards;
 use super::{ClusterState, Finding, Severity, finding};
 use crate::shards::{empty_voters, is_joint, needs_empty_voter};
 
@@ -33,11 +33,11 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
         let is_old_split =
             shard.range_changed_ms > 0 && cluster.facts.now_ms >= shard.range_changed_ms + SPLIT_GRACE_MS;
         let stays_empty = was(|old| !empty_voters(old).is_empty()).unwrap_or(is_old_split);
-        if !nodes.is_empty() && (stays_empty || is_unavailable(listing)) {
+        if !nodes.is_empty() && (stays_empty || cluster.is_unavailable(listing)) {
             empty.entry((nodes, needs_empty_voter(listing))).or_default().push(listing);
         }
         let stays_joint = || was(is_joint).unwrap_or_else(|| !cluster.has_running_action(shard.shard_id));
-        if is_joint(listing) && (stays_joint() || is_unavailable(listing)) {
+        if is_joint(listing) && (stays_joint() || cluster.is_unavailable(listing)) {
             joint.push(listing);
         }
     }

@@ -38,7 +38,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
         @if summary.findings.len() > FINDINGS_MAX {
             p.dim { (summary.findings.len() - FINDINGS_MAX) " more of equal or lower severity: " code { "kvctl doctor" } " lists all." }
         }
-        p.dim { "Only " code { "kvctl doctor" } " also checks the lag of standbys and the values of Redis databases." }
+        p.dim { "Only " code { "kvctl doctor" } " also checks the values of Redis databases and encrypted tenants." }
         @if let Some(webhook) = webhook { (webhook) }
     })
 }

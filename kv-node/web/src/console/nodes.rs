@@ -2,6 +2,7 @@
 
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::admin::v1::{Node, NodeState, NodeStatus, ShardListing};
+use kv_view::assessment::NodeHealth;
 use kv_view::doctor::{Finding, Severity, node_commands};
 use kv_view::human;
 use kv_view::nodes::{NodeRecordView, forecast, leaders, state_word};
@@ -12,7 +13,7 @@ use super::alerts;
 use super::context::PageContext;
 use super::form::{Form, button};
 use super::parts::{Tone, card, command, facts, filter, known, node_link, seconds, shard_link, share, state};
-use super::shards::condition;
+use super::shards::badge;
 use super::table::Table;
 use super::traffic;
 use crate::problem::Problem;
@@ -21,6 +22,7 @@ use crate::summary::Summary;
 pub(super) struct Row<'a> {
     pub(super) node: &'a Node,
     status: Option<&'a NodeStatus>,
+    is_down: bool,
     pub(super) tone: Tone,
     pub(super) word: &'static str,
 }
@@ -35,14 +37,20 @@ pub(super) fn rows(summary: &Summary) -> Vec<Row<'_>> {
     let all = summary.members().filter_map(|listing| {
         let node = listing.node.as_ref()?;
         let status = listing.status.as_ref();
-        let (tone, word) = match findings(summary, node.node_id).next().map(|worst| (worst.severity, worst.problem)) {
-            _ if status.is_none() => (Tone::Bad, "down"),
-            Some((Severity::Critical, problem)) => (Tone::Bad, problem),
+        let health = summary.assessment.node(node.node_id);
+        let worst = findings(summary, node.node_id).next().map(|worst| (worst.severity, worst.problem));
+        let (tone, word) = match (health, worst) {
+            (NodeHealth::Down, _) => (Tone::Bad, "down"),
+            (NodeHealth::Unknown, _) => (Tone::Warn, "not reached"),
+            (NodeHealth::Sick(sickness), Some((Severity::Critical, _))) => (Tone::Bad, sickness.word()),
+            (NodeHealth::Sick(sickness), _) => (Tone::Warn, sickness.word()),
+            (_, Some((Severity::Critical, problem))) => (Tone::Bad, problem),
             _ if node.state() != NodeState::Active => (Tone::Warn, state_word(node.state())),
-            Some((Severity::Warning, problem)) => (Tone::Warn, problem),
-            _ => (Tone::Good, "active"),
+            (_, Some((Severity::Warning, problem))) => (Tone::Warn, problem),
+            (NodeHealth::Recovering(_), _) => (Tone::Warn, "recovering"),
+            (NodeHealth::Up, _) => (Tone::Good, "active"),
         };
-        Some(Row { node, status, tone, word })
+        Some(Row { node, status, is_down: health == NodeHealth::Down, tone, word })
     });
     let mut rows: Vec<_> = all.collect();
     rows.sort_by_key(|row| (row.tone, row.node.node_id));
@@ -66,10 +74,10 @@ pub(super) fn table<'a>(rows: impl Iterator<Item = Row<'a>>) -> Table<'a, Row<'a
         .number("Uptime", seconds, |row| Some(row.status?.uptime_seconds))
 }
 
-fn buttons(Row { node, status, .. }: &Row<'_>) -> Markup {
+fn buttons(Row { node, is_down, .. }: &Row<'_>) -> Markup {
     let id = node.node_id;
     html! {
-        @if status.is_none() || node.state() == NodeState::Drained { (button("Remove", "node/remove", id)) }
+        @if *is_down || node.state() == NodeState::Drained { (button("Remove", "node/remove", id)) }
         @if node.state() == NodeState::Active { (button("Drain", "node/drain", id)) } @else { (button("Undrain", "node/undrain", id)) }
         (button("Edit", "node/edit", id))
     }
@@ -156,7 +164,7 @@ fn placed(node: u64, summary: &Summary) -> Table<'_, (u64, &ShardListing)> {
     Table::new("replicas", held)
         .text("Shard", |(shard, _)| shard_link(*shard))
         .text("Keyspace", |(_, listing)| listing.keyspace.clone())
-        .text("Shard state", |(_, listing)| state(condition(listing).0, condition(listing).1))
+        .text("Shard state", move |(_, listing)| badge(listing, summary))
 }
 
 pub(super) fn form(verb: &str, context: &PageContext) -> Result<Option<Form>, Problem> {

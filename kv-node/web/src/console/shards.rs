@@ -3,10 +3,10 @@
 
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::access::v1::Verb;
-use kv_proto::pb::admin::v1::{Action, ActionState, ReplicaRole, Shard, ShardListing};
+use kv_proto::pb::admin::v1::{Action, ActionState, Replica, ReplicaRole, Shard, ShardListing};
 use kv_view::actions::{kind_name, state_name};
 use kv_view::human;
-use kv_view::shards::{self, ShardView, lag_of, leader_of, range, role, worst_lag};
+use kv_view::shards::{self, ShardState, ShardView, lag_of, leader_of, range, role, worst_lag};
 use maud::{Markup, html};
 
 use super::PageResult;
@@ -22,33 +22,37 @@ const ACTIONS_SHOWN: usize = 8;
 pub(super) const UNAVAILABLE: &str = "unavailable";
 pub(super) const UNDER_REPLICATED: &str = "under-replicated";
 
-pub(super) fn condition(listing: &ShardListing) -> (Tone, &'static str) {
-    let state = shards::state(listing);
-    if let ("serving" | "asleep", Some(weakness)) = (state, shards::weakness(listing)) {
-        return (Tone::Warn, weakness);
-    }
-    match state {
-        "serving" | "asleep" if listing.replicas.iter().any(|replica| replica.role == "down") => {
-            (Tone::Warn, "replica down")
-        }
-        "serving" => (Tone::Good, "serving"),
-        "asleep" => (Tone::Calm, "asleep"),
-        "creating" => (Tone::Warn, "creating"),
-        word => (Tone::Bad, word),
-    }
+pub(super) fn condition(listing: &ShardListing, summary: &Summary) -> (Tone, &'static str) {
+    let state = summary.assessment.state(listing);
+    let tone = match state {
+        ShardState::Serving => Tone::Good,
+        ShardState::Asleep => Tone::Calm,
+        ShardState::Creating => return (Tone::Warn, state.name()),
+        ShardState::ReadOnly | ShardState::NoLeader | ShardState::NoQuorum => return (Tone::Bad, state.name()),
+    };
+    let sick = || (!summary.assessment.sick_holders(listing).is_empty()).then_some("replica sick");
+    let down = || shards::has_down_replica(listing).then_some("replica down");
+    shards::weakness(listing).or_else(sick).or_else(down).map_or((tone, state.name()), |defect| (Tone::Warn, defect))
+}
+
+/// Renders a shard's condition as a badge.
+pub(super) fn badge(listing: &ShardListing, summary: &Summary) -> Markup {
+    let (tone, word) = condition(listing, summary);
+    state(tone, word)
 }
 
 /// Classifies a shard. An under-replicated shard is available, but has fewer running voters than it should.
 pub(super) fn health(listing: &ShardListing, summary: &Summary) -> &'static str {
     let lacks_voters = |shard: &Shard| {
         let voters = || shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter);
-        let running =
-            voters().filter_map(|voter| shards::status_of(listing, voter)).filter(|status| !status.quarantined);
+        let works = |voter: &&Replica| !summary.assessment.hung_nodes.contains(&voter.node_id);
+        let running = voters().filter(works).filter_map(|voter| shards::status_of(listing, voter));
+        let running = running.filter(|status| !status.quarantined);
         let keyspace = summary.facts.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == shard.keyspace_id);
         let configured = keyspace.map_or(0, |keyspace| keyspace.replicas as usize);
         !shard.creating && running.count() < shards::empty_voters(listing).len() + configured.max(voters().count())
     };
-    if condition(listing).0 == Tone::Bad {
+    if condition(listing, summary).0 == Tone::Bad {
         UNAVAILABLE
     } else if listing.shard.as_ref().is_some_and(lacks_voters) {
         UNDER_REPLICATED
@@ -86,15 +90,15 @@ pub(super) fn page(context: &PageContext) -> PageResult {
     let title = human::count(rows.len(), "shard");
     rows.retain(|(listing, shard)| {
         listing.keyspace.contains(word)
-            || condition(listing).1.contains(word)
+            || condition(listing, summary).1.contains(word)
             || health(listing, summary) == word
             || word.parse() == Ok(shard.shard_id)
     });
     // Hibernated shards sort like healthy ones, so that a row does not move when its shard hibernates.
-    rows.sort_by_cached_key(|(listing, shard)| (condition(listing).0.min(Tone::Good), &shard.start));
+    rows.sort_by_cached_key(|(listing, shard)| (condition(listing, summary).0.min(Tone::Good), &shard.start));
     let table = Table::new("shards", rows)
         .text("Shard", |(_, shard)| shard_link(shard.shard_id))
-        .text("State", |(listing, _)| state(condition(listing).0, condition(listing).1))
+        .text("State", |(listing, _)| badge(listing, summary))
         .text("Keyspace", |(listing, _)| listing.keyspace.clone())
         .text("Range", |(_, shard)| range(shard, &summary.kinds))
         .text("Nodes (leader highlighted)", |(listing, shard)| replicas(listing, shard))
@@ -112,17 +116,18 @@ pub(super) fn page(context: &PageContext) -> PageResult {
 
 fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, context: &PageContext) -> Markup {
     let view = ShardView::of(listing, &summary.kinds);
-    let (tone, word) = condition(listing);
     let about = facts(&[
-        ("State", state(tone, word)),
+        ("State", badge(listing, summary)),
         ("Keyspace", html! { (view.keyspace) }),
         ("Range", html! { (range(shard, &summary.kinds)) }),
         ("Term", known(view.term)),
         ("Epoch", html! { (view.epoch) }),
     ]);
+    let sick = summary.assessment.sick_holders(listing);
     let replicas = Table::new("replicas", view.replicas)
         .text("Node", |replica| node_link(replica.node))
         .text("Role", |replica| match replica.empty {
+            _ if sick.contains(&replica.node) => state(Tone::Bad, format!("{}, sick", replica.role)),
             None => state(Tone::Bad, &replica.role),
             Some(true) => state(Tone::Warn, "empty"),
             Some(false) => state(Tone::Good, &replica.role),

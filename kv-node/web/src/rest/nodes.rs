@@ -5,6 +5,7 @@ use std::sync::Arc;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::CreateNodeTokenRequest;
 use kv_proto::pb::admin::v1 as pb;
+use kv_view::assessment::Assessment;
 use kv_view::nodes::{NodeRecordView, NodeStatusView, NodeView};
 
 use super::route::{Kind, NoInput, RestResult, Route, inputs, outputs, route};
@@ -65,16 +66,16 @@ async fn get_own_node(call: Arc<Call>, _: NoInput) -> RestResult<OwnNode> {
 }
 
 async fn list_nodes(call: Arc<Call>, _: NoInput) -> RestResult<Nodes> {
-    Ok(Nodes {
-        nodes: call.ask(pb::ListNodesRequest {}).await?.nodes.iter().map(|node| NodeView::of(node, false)).collect(),
-    })
+    let nodes = call.ask(pb::ListNodesRequest {}).await?.nodes;
+    let assessment = Assessment::of(&nodes, &[]);
+    Ok(Nodes { nodes: nodes.iter().map(|node| assessment.node_view(node, false)).collect() })
 }
 
 async fn get_node(call: Arc<Call>, NodePath { node }: NodePath) -> RestResult<Nodes> {
     let nodes = call.ask(pb::ListNodesRequest {}).await?.nodes;
     let found = nodes.iter().find(|listing| listing.node.as_ref().is_some_and(|record| record.node_id == node));
     let found = found.ok_or_else(|| ServiceError::NotFound { what: "node".to_owned(), name: node.to_string() })?;
-    Ok(Nodes { nodes: vec![NodeView::of(found, true)] })
+    Ok(Nodes { nodes: vec![Assessment::of(&nodes, &[]).node_view(found, true)] })
 }
 
 async fn update_node(call: Arc<Call>, Update { node, zone, weight }: Update) -> RestResult<OneNode> {

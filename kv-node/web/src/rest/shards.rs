@@ -6,12 +6,14 @@ use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::pb::admin::v1 as pb;
 use kv_view::actions::ActionView;
+use kv_view::gather::Sample;
 use kv_view::shards::{CheckView, Kinds, ShardView};
 
 use super::fields;
 use super::keyspaces::known;
 use super::route::{Kind, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
+use crate::source;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -141,14 +143,21 @@ async fn listing(call: &Call, shard_id: u64) -> RestResult<pb::ShardListing> {
 }
 
 async fn list_shards(call: Arc<Call>, Filter { keyspace }: Filter) -> RestResult<Shards> {
-    let mut shards = call.ask(pb::ListShardsRequest { keyspace, shard_id: 0 }).await?.shards;
-    let kinds = kinds(&call).await;
-    shards.sort_by_key(|listing| listing.shard.as_ref().map(|shard| shard.start.clone()));
-    Ok(Shards { shards: shards.iter().map(|listing| ShardView::of(listing, &kinds)).collect() })
+    let mut sample = source::sample(&call, pb::ListShardsRequest { keyspace, shard_id: 0 }).await?;
+    sample.shards.sort_by_key(|listing| listing.shard.as_ref().map(|shard| shard.start.clone()));
+    Ok(Shards { shards: views(&sample) })
 }
 
 async fn get_shard(call: Arc<Call>, ShardPath { shard }: ShardPath) -> RestResult<OneShard> {
-    Ok(OneShard { shard: ShardView::of(&listing(&call, shard).await?, &kinds(&call).await) })
+    let sample = source::sample(&call, pb::ListShardsRequest { shard_id: shard, ..Default::default() }).await?;
+    let found = views(&sample).into_iter().find(|view| view.shard == shard);
+    Ok(OneShard { shard: found.ok_or(ServiceError::ShardNotFound { shard: ShardId(shard) })? })
+}
+
+fn views(sample: &Sample) -> Vec<ShardView> {
+    let assessment = sample.assess();
+    let kinds = kv_view::shards::kinds(&sample.catalog.keyspaces);
+    sample.shards.iter().map(|listing| assessment.shard_view(listing, &kinds)).collect()
 }
 
 async fn check_shard(call: Arc<Call>, ShardPath { shard }: ShardPath) -> RestResult<CheckView> {

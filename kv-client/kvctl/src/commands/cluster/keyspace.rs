@@ -17,10 +17,10 @@ use kv_client::latest::access::AuditLevel;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::ETCD;
 use kv_proto::pb::admin::v1::{
-    CreateKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceListing, KeyspaceState, LeaderZones, ListSettingsRequest,
-    SplitMode, UpdateKeyspaceRequest,
+    CreateKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceListing, KeyspaceState, LeaderZones, SplitMode,
+    UpdateKeyspaceRequest,
 };
-use kv_view::doctor::redis_keyspaces::{blocks_redis, has_redis_port};
+use kv_view::doctor::redis_keyspaces::blocks_redis;
 use kv_view::etcd_store::StoreView;
 use kv_view::human;
 use kv_view::keyspaces::{KeyspaceView, shown_fast_failover, shown_kind, shown_state};
@@ -313,12 +313,6 @@ impl Context {
         {
             self.output.alert(&format!("warning: {note}"));
         }
-    }
-
-    /// Returns whether the node that answers is known to listen for Redis clients.
-    pub(crate) async fn has_redis_port(&self) -> bool {
-        let listed = self.admin().list_settings(ListSettingsRequest {}).await;
-        listed.is_ok_and(|listed| has_redis_port(&listed.settings))
     }
 
     /// Nodes of earlier releases accept settings that block a Redis database, and a restore keeps them.

@@ -10,8 +10,9 @@ use kv_proto::pb::admin::v1::{
     DrainNodeRequest, Node, NodeListing, NodeState, RemoveNodeRequest, UndrainNodeRequest, UpdateNodeRequest,
 };
 use kv_proto::placement::parse_weight;
+use kv_view::assessment::Assessment;
 use kv_view::human;
-use kv_view::nodes::{NodeRecordView, NodeView};
+use kv_view::nodes::NodeRecordView;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -105,7 +106,9 @@ impl Context {
         match command {
             NodeCommand::List => {
                 let nodes = self.nodes().await?;
-                let json = json!({ "nodes": nodes.iter().map(|node| NodeView::of(node, false)).collect::<Vec<_>>() });
+                let assessment = Assessment::of(&nodes, &[]);
+                let json =
+                    json!({ "nodes": nodes.iter().map(|node| assessment.node_view(node, false)).collect::<Vec<_>>() });
                 self.output.show(json, |style| node_view::table(&nodes).render(style))?;
                 Ok(Exit::Ok)
             }
@@ -140,6 +143,7 @@ impl Context {
 
     async fn node_status(&self, node: Option<u64>) -> Result<Exit, Failure> {
         let mut nodes = self.nodes().await?;
+        let assessment = Assessment::of(&nodes, &[]);
         if let Some(node) = node {
             nodes.retain(|listing| id(listing) == node);
         } else {
@@ -150,9 +154,10 @@ impl Context {
             return Err(Failure::no("NOT_FOUND", format!("node {node} does not exist"))
                 .advise("kvctl node list shows the nodes"));
         }
-        let json = json!({ "nodes": nodes.iter().map(|node| NodeView::of(node, true)).collect::<Vec<_>>() });
+        let json = json!({ "nodes": nodes.iter().map(|node| assessment.node_view(node, true)).collect::<Vec<_>>() });
         self.output.show(json, |style| {
-            nodes.iter().map(|listing| node_view::describe(listing, style)).collect::<Vec<_>>().join("\n\n")
+            let describe = |listing: &NodeListing| node_view::describe(listing, assessment.node(id(listing)), style);
+            nodes.iter().map(describe).collect::<Vec<_>>().join("\n\n")
         })?;
         Ok(Exit::Ok)
     }

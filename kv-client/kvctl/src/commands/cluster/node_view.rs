@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use kv_proto::pb::admin::v1::{Node, NodeListing, NodeState, NodeStatus, ReplicaStatus};
+use kv_view::assessment::{Assessment, NodeHealth, Sickness};
 use kv_view::human;
 use kv_view::nodes::{forecast, leaders, memory_storage, state_word};
 
@@ -13,9 +14,15 @@ use crate::io::style::{Style, Tone};
 use crate::io::values;
 
 /// Returns the node's membership state, combined with its reachability and health.
-fn state(listing: &NodeListing) -> Text {
+fn state(listing: &NodeListing, health: NodeHealth) -> Text {
     let state = listing.node.as_ref().map_or(NodeState::Unspecified, |node| node.state());
     let word = state_word(state);
+    match health {
+        NodeHealth::Sick(sickness) => return toned(format!("{word}, {}", sickness.word()), Tone::Bad),
+        NodeHealth::Recovering(_) => return toned(format!("{word}, recovering"), Tone::Warn),
+        NodeHealth::Unknown => return toned(format!("{word}, not reached"), Tone::Warn),
+        NodeHealth::Up | NodeHealth::Down => {}
+    }
     match (&listing.status, state) {
         (_, NodeState::Removed) => toned(word, Tone::Dim),
         (None, NodeState::Active) => toned("down", Tone::Bad),
@@ -46,6 +53,7 @@ pub(crate) fn zone(node: &Node) -> String {
 
 /// Builds the table of `node list`.
 pub(crate) fn table(nodes: &[NodeListing]) -> Grid {
+    let assessment = Assessment::of(nodes, &[]);
     let mut grid = Grid::new(&[
         ">NODE",
         "ADDRESS",
@@ -68,7 +76,7 @@ pub(crate) fn table(nodes: &[NodeListing]) -> Grid {
         grid.row(vec![
             node.node_id.into(),
             node.address.as_str().into(),
-            state(listing),
+            state(listing, assessment.node(node.node_id)),
             zone(&node).into(),
             weight(&node).into(),
             cell(&|status| leaders(&status.replicas).to_string()),
@@ -84,16 +92,18 @@ pub(crate) fn table(nodes: &[NodeListing]) -> Grid {
 }
 
 /// Formats one node for `node status`.
-pub(crate) fn describe(listing: &NodeListing, style: Style) -> String {
+pub(crate) fn describe(listing: &NodeListing, health: NodeHealth, style: Style) -> String {
+    let state = state(listing, health);
     let node = listing.node.clone().unwrap_or_default();
     let mut facts = vec![
         ("Node", node.node_id.to_string(), Tone::Plain),
         ("Address", format!("{}  (http {})", node.address, node.http_address), Tone::Plain),
-        ("State", state(listing).text().to_owned(), state(listing).tone()),
+        ("State", state.text().to_owned(), state.tone()),
         ("Zone", zone(&node), Tone::Plain),
         ("Weight", weight(&node), Tone::Plain),
         ("Joined", human::datetime(node.joined_ms), Tone::Plain),
     ];
+    facts.extend(health.sickness().map(Sickness::description).map(|cause| ("Sick", cause.to_owned(), Tone::Bad)));
     match &listing.status {
         None => facts.push(("Unreachable", listing.unreachable_reason.clone(), Tone::Bad)),
         Some(status) => {
@@ -284,7 +294,7 @@ NODE  ADDRESS         STATE   LEADERS  REPLICAS    MEMORY  DISK FREE     UP  HTT
         nodes[0].node.as_mut().unwrap().zone = "eu-1".into();
         let text = table(&nodes).render(Style { width: Some(60), colour: false });
         assert!(text.contains("ZONE  WEIGHT") && text.contains("active  eu-1       1"), "{text}");
-        let text = describe(&nodes[1], Style::default());
+        let text = describe(&nodes[1], NodeHealth::Up, Style::default());
         assert!(text.contains("Zone      -\nWeight    0.5\n"), "{text}");
         assert_eq!(to_json(&nodes[1])["weight"], 0.5);
         assert_eq!([1, 7, 50, 100, 250, 10_000].map(factor), ["0.01", "0.07", "0.5", "1", "2.5", "100"]);
@@ -295,7 +305,7 @@ NODE  ADDRESS         STATE   LEADERS  REPLICAS    MEMORY  DISK FREE     UP  HTT
         let mut dead = listing(2);
         dead.status = None;
         dead.unreachable_reason = "connection refused".into();
-        let text = describe(&dead, Style::default());
+        let text = describe(&dead, NodeHealth::Down, Style::default());
         assert!(text.ends_with("Unreachable  connection refused"), "{text}");
     }
 
@@ -303,7 +313,7 @@ NODE  ADDRESS         STATE   LEADERS  REPLICAS    MEMORY  DISK FREE     UP  HTT
     fn a_leader_without_a_quorum_is_marked_and_not_counted() {
         let mut cut_off = listing(1);
         cut_off.status.as_mut().unwrap().replicas[0].no_quorum = true;
-        let text = describe(&cut_off, Style::default());
+        let text = describe(&cut_off, NodeHealth::Up, Style::default());
         assert!(text.contains("leader, no quorum") && text.contains("2 replicas, 0 of them leading"), "{text}");
         let json = to_json(&cut_off);
         assert_eq!((&json["replicas"][0]["role"], &json["replicas"][0]["no_quorum"]), (&json!("leader"), &json!(true)));

@@ -9,10 +9,10 @@ use kv_client::Admin;
 use kv_client::latest::Latest;
 use kv_proto::pb::admin::v1::{
     Action, AddLearnerRequest, ChangeVotersRequest, MergeShardsRequest, MoveReplicaRequest, PromoteLearnerRequest,
-    RemoveReplicaRequest, SplitShardRequest, TransferLeaderRequest,
+    RemoveReplicaRequest, ShardListing, SplitShardRequest, TransferLeaderRequest,
 };
-use kv_view::shards::ShardView;
-use kv_view::shards::leader_of;
+use kv_view::human;
+use kv_view::shards::{kinds, leader_of};
 use serde_json::json;
 
 use crate::commands::cluster::action::WaitArgs;
@@ -201,38 +201,41 @@ impl Context {
     }
 
     async fn list_shards(&self, keyspace: &str) -> Result<Exit, Failure> {
-        let mut shards = self.shards(keyspace, 0).await?;
+        let sample = self.sample(keyspace, 0).await?;
+        let assessment = sample.assess();
+        let kinds = kinds(&sample.catalog.keyspaces);
+        let mut shards = sample.shards;
         shards.sort_by_key(|listing| listing.shard.as_ref().map(|shard| (shard.keyspace_id, shard.start.clone())));
-        let kinds = self.kinds().await?;
         let json = json!({
-            "shards": shards.iter().map(|listing| ShardView::of(listing, &kinds)).collect::<Vec<_>>()
+            "shards": shards.iter().map(|listing| assessment.shard_view(listing, &kinds)).collect::<Vec<_>>()
         });
         self.output.show(json, |style| {
             if shards.is_empty() {
                 return "no shards".to_owned();
             }
-            let table = shard_view::table(&shards, &kinds).render(style);
-            let legend = shard_view::legend(&shards).map(|legend| format!("\n\n{}", style.paint(&legend, Tone::Dim)));
-            table + &legend.unwrap_or_default()
+            let table = shard_view::table(&shards, &assessment, &kinds).render(style);
+            let legend = shard_view::legend(&shards, &assessment);
+            table + &legend.map(|legend| format!("\n\n{}", style.paint(&legend, Tone::Dim))).unwrap_or_default()
         })?;
+        if !sample.outdated_shards.is_empty() {
+            let omitted = human::shards(&sample.outdated_shards);
+            self.output.note(&format!("not listed, because the node that answered has an old catalog: {omitted}"));
+        }
         Ok(Exit::Ok)
     }
 
     async fn describe_shard(&self, shard: u64) -> Result<Exit, Failure> {
-        let listing = self.one_shard(shard).await?;
-        let kinds = self.kinds().await?;
-        let json = json!({ "shard": ShardView::of(&listing, &kinds) });
-        self.output.show(json, |style| shard_view::describe(&listing, &kinds, style))?;
+        let sample = self.sample("", shard).await?;
+        let assessment = sample.assess();
+        let kinds = kinds(&sample.catalog.keyspaces);
+        let listing = find_shard(sample.shards, shard)?;
+        let json = json!({ "shard": assessment.shard_view(&listing, &kinds) });
+        self.output.show(json, |style| shard_view::describe(&listing, &assessment, &kinds, style))?;
         Ok(Exit::Ok)
     }
 
-    pub(super) async fn one_shard(&self, shard: u64) -> Result<kv_proto::pb::admin::v1::ShardListing, Failure> {
-        let listings = self.shards("", shard).await?;
-        let is_it = |record: &kv_proto::pb::admin::v1::Shard| record.shard_id == shard;
-        listings.into_iter().find(|listing| listing.shard.as_ref().is_some_and(is_it)).ok_or_else(|| {
-            Failure::no("SHARD_NOT_FOUND", format!("shard {shard} does not exist"))
-                .advise("kvctl shard list shows the shards")
-        })
+    pub(super) async fn one_shard(&self, shard: u64) -> Result<ShardListing, Failure> {
+        find_shard(self.shards("", shard).await?, shard)
     }
 
     async fn transfer_leader(&self, shard: u64, to: Option<u64>) -> Result<Exit, Failure> {
@@ -321,4 +324,12 @@ impl Context {
             | ShardCommand::TransferLeader { .. } => (String::new(), Ok(None)),
         }
     }
+}
+
+fn find_shard(listings: Vec<ShardListing>, shard: u64) -> Result<ShardListing, Failure> {
+    let is_it = |listing: &ShardListing| listing.shard.as_ref().is_some_and(|record| record.shard_id == shard);
+    listings.into_iter().find(is_it).ok_or_else(|| {
+        Failure::no("SHARD_NOT_FOUND", format!("shard {shard} does not exist"))
+            .advise("kvctl shard list shows the shards")
+    })
 }

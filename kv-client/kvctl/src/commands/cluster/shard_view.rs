@@ -2,81 +2,90 @@
 //!
 //! Not here: the commands themselves (`shard`).
 
+use std::collections::BTreeSet;
+
 use kv_proto::pb::admin::v1::{Replica, ReplicaRole, ReplicaStatus, Shard, ShardListing};
+use kv_view::assessment::Assessment;
 use kv_view::human;
 use kv_view::shards::{
-    Kinds, empty_voters, full_disks, full_nodes, is_joint, lacks_quorum, leader_of, range, role, role_remark,
-    status_of, weakness, worst_lag,
+    Kinds, ReplicaState, ShardState, empty_voters, full_disks, full_nodes, has_down_replica, is_joint, leader_of,
+    range, role_remark, status_of, weakness, worst_lag,
 };
 
 use crate::io::output::{self, Grid, Text, toned};
 use crate::io::style::{Style, Tone};
 use crate::io::values;
 
+fn lacks_quorum(listing: &ShardListing, assessment: &Assessment) -> bool {
+    assessment.state(listing) == ShardState::NoQuorum
+}
+
 /// Formats a replica's role, flagging a leader that has lost its quorum.
-fn role_text(listing: &ShardListing, replica: &Replica) -> Text {
-    let role = role(listing, replica);
-    if role == "leader" && lacks_quorum(listing) {
-        return toned("leader, no quorum", Tone::Bad);
-    }
+fn role_text(listing: &ShardListing, assessment: &Assessment, replica: &Replica) -> Text {
+    let role = ReplicaState::of(listing, replica);
+    let tone = match role {
+        ReplicaState::Leader if lacks_quorum(listing, assessment) => return toned("leader, no quorum", Tone::Bad),
+        ReplicaState::Leader => Tone::Good,
+        ReplicaState::Down => Tone::Bad,
+        ReplicaState::Candidate => Tone::Warn,
+        ReplicaState::Follower | ReplicaState::Learner => Tone::Plain,
+    };
     match status_of(listing, replica).map_or("", role_remark) {
-        "" => toned(role, role_tone(role)),
-        remark => toned(format!("{role}{remark}"), Tone::Warn),
+        "" => toned(role.name(), tone),
+        remark => toned(format!("{}{remark}", role.name()), Tone::Warn),
     }
 }
 
-fn role_tone(role: &str) -> Tone {
-    match role {
-        "leader" => Tone::Good,
-        "down" => Tone::Bad,
-        "candidate" => Tone::Warn,
-        _ => Tone::Plain,
-    }
-}
-
-/// Returns `*`, or `?` if the leader has no quorum.
-fn leader_mark(listing: &ShardListing) -> &'static str {
-    if lacks_quorum(listing) { "?" } else { "*" }
-}
-
-/// Formats the replicas' nodes, as in `1* 2 3`. `*` marks the leader, `?` a leader without quorum, `+` a learner, `!` a
-/// replica that is down, `~` a voter without data, and `#` a full disk that blocks writes.
-fn replicas(listing: &ShardListing, shard: &Shard) -> Text {
-    let mut sorted: Vec<&Replica> = shard.replicas.iter().collect();
+/// Formats the replicas' nodes, as in `1* 2 3`. [`legend`] explains the marks.
+fn replicas(listing: &ShardListing, assessment: &Assessment) -> Text {
+    let mut sorted: Vec<&Replica> = listing.shard.iter().flat_map(|shard| &shard.replicas).collect();
     sorted.sort_by_key(|replica| replica.node_id);
     let empty = empty_voters(listing);
-    let mut any_down = false;
+    let sick = assessment.sick_holders(listing);
     let words: Vec<String> = sorted
         .into_iter()
         .map(|replica| {
-            let role = role(listing, replica);
-            any_down |= role == "down";
-            let mark = match role {
-                "leader" => leader_mark(listing),
-                "down" => "!",
+            let node = replica.node_id;
+            let mark = match ReplicaState::of(listing, replica) {
+                ReplicaState::Leader if lacks_quorum(listing, assessment) => "?",
+                ReplicaState::Leader => "*",
+                ReplicaState::Down if sick.contains(&node) => "",
+                ReplicaState::Down => "!",
                 _ if replica.role() == ReplicaRole::Learner => "+",
-                _ if empty.contains(&replica.node_id) => "~",
-                _ => "",
+                _ if empty.contains(&node) => "~",
+                ReplicaState::Follower | ReplicaState::Candidate | ReplicaState::Learner => "",
             };
-            let disk = if full_nodes(listing).contains(&replica.node_id) { "#" } else { "" };
-            format!("{}{mark}{disk}", replica.node_id)
+            let disk = if full_nodes(listing).contains(&node) { "#" } else { "" };
+            format!("{node}{mark}{disk}{}", if sick.contains(&node) { "^" } else { "" })
         })
         .collect();
-    toned(words.join(" "), if any_down { Tone::Bad } else { Tone::Plain })
+    toned(words.join(" "), if has_down_replica(listing) || !sick.is_empty() { Tone::Bad } else { Tone::Plain })
 }
 
-fn state(listing: &ShardListing) -> Text {
-    let state = kv_view::shards::state(listing);
+fn state(listing: &ShardListing, assessment: &Assessment) -> Text {
+    let state = assessment.state(listing);
     let tone = match state {
-        "serving" => Tone::Good,
-        "asleep" => Tone::Dim,
-        "creating" => Tone::Warn,
-        _ => Tone::Bad,
+        ShardState::Serving => Tone::Good,
+        ShardState::Asleep => Tone::Dim,
+        ShardState::Creating => Tone::Warn,
+        ShardState::ReadOnly | ShardState::NoLeader | ShardState::NoQuorum => Tone::Bad,
     };
+    let state = state.name();
     match weakness(listing) {
         Some(weakness) => toned(format!("{state}, {weakness}"), if tone == Tone::Bad { tone } else { Tone::Warn }),
         None => toned(state, tone),
     }
+}
+
+/// Describes the sick nodes that hold a replica of one of these shards.
+fn sicknesses(shards: &[ShardListing], assessment: &Assessment) -> Vec<String> {
+    let holders: BTreeSet<u64> = shards.iter().flat_map(|listing| assessment.sick_holders(listing)).collect();
+    assessment
+        .sick_nodes()
+        .into_iter()
+        .filter(|sick| holders.contains(&sick.node))
+        .map(|sick| sick.description)
+        .collect()
 }
 
 /// Explains what empty voters and a joint configuration mean for a shard.
@@ -88,26 +97,25 @@ fn warnings(listing: &ShardListing) -> Vec<String> {
     empty.into_iter().chain(is_joint(listing).then(|| joint.to_owned())).collect()
 }
 
-/// Explains the marks in the NODES column. Returns `None` if only `*` occurs.
-pub(crate) fn legend(shards: &[ShardListing]) -> Option<String> {
+/// Explains the marks in the NODES column, and names the cause of each sick node. Returns `None` if only `*` occurs.
+pub(crate) fn legend(shards: &[ShardListing], assessment: &Assessment) -> Option<String> {
     let known = [
         ("?", "leads without quorum"),
         ("+", "a learner"),
         ("!", "down"),
         ("~", "has no data yet"),
         ("#", "its disk is full"),
+        ("^", "sick"),
     ];
-    let nodes: String = shards
-        .iter()
-        .map(|listing| replicas(listing, &listing.shard.clone().unwrap_or_default()).text().to_owned())
-        .collect();
+    let nodes: String = shards.iter().map(|listing| replicas(listing, assessment).text().to_owned()).collect();
     let found = known.into_iter().filter(|(mark, _)| nodes.contains(mark));
     let found: Vec<String> = found.map(|(mark, means)| format!("{mark} {means}")).collect();
-    (!found.is_empty()).then(|| format!("Nodes: * leads, {}", found.join(", ")))
+    let marks = (!found.is_empty()).then(|| format!("Nodes: * leads, {}", found.join(", ")))?;
+    Some([vec![marks], sicknesses(shards, assessment)].concat().join("\n"))
 }
 
 /// Builds the table of `shard list`.
-pub(crate) fn table(shards: &[ShardListing], kinds: &Kinds) -> Grid {
+pub(crate) fn table(shards: &[ShardListing], assessment: &Assessment, kinds: &Kinds) -> Grid {
     let mut grid = Grid::new(&[
         ">SHARD",
         "KEYSPACE",
@@ -124,14 +132,15 @@ pub(crate) fn table(shards: &[ShardListing], kinds: &Kinds) -> Grid {
     for listing in shards {
         let shard = listing.shard.clone().unwrap_or_default();
         let leader = leader_of(listing);
+        let doubt = if lacks_quorum(listing, assessment) { "?" } else { "" };
         let cell = |value: Option<String>| value.unwrap_or_else(|| human::NOTHING.to_owned());
         grid.row(vec![
             shard.shard_id.into(),
             values::show(listing.keyspace.as_bytes()).into(),
             range(&shard, kinds).into(),
-            cell(leader.map(|leader| format!("{}{}", leader.node_id, if leader.no_quorum { "?" } else { "" }))).into(),
-            replicas(listing, &shard),
-            state(listing),
+            cell(leader.map(|leader| format!("{}{doubt}", leader.node_id))).into(),
+            replicas(listing, assessment),
+            state(listing, assessment),
             cell(worst_lag(listing).map(human::grouped)).into(),
             cell(leader.map(|leader| human::size_on_disk(leader.data_bytes))).into(),
             cell(leader.map(|leader| leader.term.to_string())).into(),
@@ -143,7 +152,7 @@ pub(crate) fn table(shards: &[ShardListing], kinds: &Kinds) -> Grid {
 }
 
 /// Formats one shard for `shard describe`.
-pub(crate) fn describe(listing: &ShardListing, kinds: &Kinds, style: Style) -> String {
+pub(crate) fn describe(listing: &ShardListing, assessment: &Assessment, kinds: &Kinds, style: Style) -> String {
     let shard = listing.shard.clone().unwrap_or_default();
     let preferred = shard.replicas.iter().find(|replica| replica.replica_id == shard.preferred_leader_replica_id);
     let facts = [
@@ -156,23 +165,24 @@ pub(crate) fn describe(listing: &ShardListing, kinds: &Kinds, style: Style) -> S
             leader_of(listing).map_or_else(
                 || "none".to_owned(),
                 |leader| {
-                    let quorum_note = if leader.no_quorum { ", without quorum" } else { "" };
+                    let quorum_note = if lacks_quorum(listing, assessment) { ", without quorum" } else { "" };
                     format!("node {} in term {}{quorum_note}", leader.node_id, leader.term)
                 },
             ),
         ),
-        ("State", format!("{}{}", state(listing).text(), full_disks([listing]))),
+        ("State", format!("{}{}", state(listing, assessment).text(), full_disks([listing]))),
         ("Prefers", preferred.map_or_else(|| human::NOTHING.to_owned(), |replica| format!("node {}", replica.node_id))),
     ];
     let mut facts = facts.map(|(name, value)| (name, value, Tone::Plain)).to_vec();
-    facts.extend(warnings(listing).into_iter().map(|warning| ("Warning", warning, Tone::Warn)));
+    let sick = sicknesses(std::slice::from_ref(listing), assessment);
+    facts.extend(sick.into_iter().chain(warnings(listing)).map(|warning| ("Warning", warning, Tone::Warn)));
     let mut text = output::facts(&facts, style);
     text.push('\n');
-    text.push_str(&replica_table(listing, &shard).render(style));
+    text.push_str(&replica_table(listing, assessment, &shard).render(style));
     text
 }
 
-fn replica_table(listing: &ShardListing, shard: &Shard) -> Grid {
+fn replica_table(listing: &ShardListing, assessment: &Assessment, shard: &Shard) -> Grid {
     let mut grid = Grid::new(&[
         ">NODE",
         ">REPLICA",
@@ -198,7 +208,7 @@ fn replica_table(listing: &ShardListing, shard: &Shard) -> Grid {
             replica.node_id.into(),
             replica.replica_id.into(),
             if replica.role() == ReplicaRole::Voter { "yes" } else { "no" }.into(),
-            role_text(listing, replica),
+            role_text(listing, assessment, replica),
             number(|status| status.term),
             number(|status| status.last_index),
             number(|status| status.committed_index),
@@ -275,10 +285,10 @@ mod tests {
     fn empty_voters_and_an_unfinished_change_of_voters_are_shown() {
         let mut listing = listing();
         listing.replicas[0].joint = true;
-        assert_eq!(state(&listing).text(), "serving, changing voters");
+        assert_eq!(state(&listing, &Assessment::default()).text(), "serving, changing voters");
         listing.replicas[1] = ReplicaStatus { replica_id: 2, role: "learner".into(), ..Default::default() };
-        assert_eq!(replicas(&listing, listing.shard.as_ref().unwrap()).text(), "1? 2~ 3! 4+");
-        let text = describe(&listing, &kinds(), Style::default());
+        assert_eq!(replicas(&listing, &Assessment::default()).text(), "1? 2~ 3! 4+");
+        let text = describe(&listing, &Assessment::default(), &kinds(), Style::default());
         assert!(text.contains("no data yet on node 2") && text.contains("change of voters is unfinished"), "{text}");
         let json = to_json(&listing, &kinds());
         assert_eq!([&json["empty_nodes"], &json["joint"]], [&json!([2]), &json!(true)]);
@@ -293,12 +303,12 @@ mod tests {
         let expected = "\
 SHARD  KEYSPACE  RANGE         LEADER  NODES       STATE    LAG     SIZE  TERM  APPLIED  EPOCH
     4  default   slots 0-8191       1  1* 2 3! 4+  serving  900  5.0 MiB     7    1,200      3";
-        assert_eq!(table(&[listing()], &kinds()).render(Style::default()), expected);
+        assert_eq!(table(&[listing()], &Assessment::default(), &kinds()).render(Style::default()), expected);
     }
 
     #[test]
     fn the_description_shows_each_replica() {
-        let text = describe(&listing(), &kinds(), Style { width: Some(80), colour: false });
+        let text = describe(&listing(), &Assessment::default(), &kinds(), Style { width: Some(80), colour: false });
         let expected = "\
 Shard     4
 Keyspace  default
@@ -325,8 +335,8 @@ NODE  REPLICA  VOTES  ROLE      TERM   LAST  APPLIED  LAG     SIZE
         let expected = "\
 SHARD  KEYSPACE  RANGE         LEADER  NODES        STATE      LAG     SIZE  TERM  APPLIED  EPOCH
     4  default   slots 0-8191      1?  1? 2! 3! 4+  no quorum  900  5.0 MiB     7    1,200      3";
-        assert_eq!(table(&[listing.clone()], &kinds()).render(Style::default()), expected);
-        let text = describe(&listing, &kinds(), Style::default());
+        assert_eq!(table(&[listing.clone()], &Assessment::default(), &kinds()).render(Style::default()), expected);
+        let text = describe(&listing, &Assessment::default(), &kinds(), Style::default());
         assert!(text.contains("Leader    node 1 in term 7, without quorum\nState     no quorum\n"), "{text}");
         assert!(text.contains("leader, no quorum"), "{text}");
         let json = to_json(&listing, &kinds());
@@ -345,7 +355,11 @@ SHARD  KEYSPACE  RANGE         LEADER  NODES        STATE      LAG     SIZE  TER
         listing.replicas[0].no_quorum = true;
         listing.replicas[1].role = "leader".into();
         listing.replicas[1].term = 8;
-        assert!(table(&[listing.clone()], &kinds()).render(Style::default()).contains(" 1 2* 3! 4+  serving"));
+        assert!(
+            table(&[listing.clone()], &Assessment::default(), &kinds())
+                .render(Style::default())
+                .contains(" 1 2* 3! 4+  serving")
+        );
         assert_eq!(to_json(&listing, &kinds())["no_quorum"], false);
     }
 

@@ -2,30 +2,27 @@
 //!
 //! Invariants: unavailable information is omitted, so that doctor can report on a cluster in any state.
 //!
-//! Not here: the checks themselves (kv-view's `doctor`).
+//! Not here: gathering the state, and the checks themselves (kv-view's `gather` and `doctor`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use kv_mirror::standby::standbys;
-use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
+use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::access::v1::GetCallerRequest;
-use kv_proto::pb::admin::v1::{
-    GetBalanceRequest, GetCatalogRequest, ListBackupSchedulesRequest, NodeListing, NodeState, ShardListing,
-};
+use kv_proto::pb::admin::v1::{ListShardsRequest, NodeListing, NodeState};
 use kv_proto::timestamp;
 use kv_view::access::may_read_all;
-use kv_view::doctor::redis_keyspaces::blocks_redis;
-use kv_view::doctor::references::orphaned_keyspaces;
+use kv_view::assessment::Assessment;
+use kv_view::doctor::standbys::is_standby;
 use kv_view::doctor::{DiagnosisView, Endpoint, Facts, Finding, Severity, Standby, diagnose, has_problems};
-use kv_view::human;
-use kv_view::shards::leader_of;
+use kv_view::{gather, human};
 use serde_json::json;
 
 use crate::commands::diagnose::health::check_access;
 use crate::context::Context;
-use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::exit::{Exit, Failure};
 use crate::io::layout::wrap;
 use crate::io::local;
 use crate::io::progress::Progress;
@@ -79,9 +76,7 @@ impl Context {
 
     /// Returns the keyspaces that serve requests and that the caller may read. A denied read would go to the audit log.
     async fn readable_keyspaces(&self, facts: &Facts) -> Vec<String> {
-        let keyspaces = facts.keyspaces.iter().filter(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
-        let mut names: Vec<String> =
-            keyspaces.map(|keyspace| keyspace.name.clone()).filter(|name| is_served(facts, name)).collect();
+        let mut names: Vec<String> = served_keyspaces(facts).into_iter().map(str::to_owned).collect();
         if !names.is_empty()
             && let Ok(caller) = self.admin().get_caller(GetCallerRequest {}).await
         {
@@ -100,79 +95,55 @@ impl Context {
             .into_iter()
             .map(|probe| Endpoint { address: probe.address, answer: probe.answer.map(|(cluster, _)| cluster) })
             .collect::<Vec<_>>();
-        let mut facts = Facts { endpoints, now_ms: timestamp::now_ms(), ..Facts::default() };
-        facts.script_nodes = started_here(facts.endpoints.iter().map(|endpoint| endpoint.address.as_str()));
-        if facts.endpoints.iter().all(|endpoint| endpoint.answer.is_err()) {
-            return Ok(facts);
+        let mut facts = Facts { now_ms: timestamp::now_ms(), ..Facts::default() };
+        if endpoints.iter().any(|endpoint| endpoint.answer.is_ok()) {
+            let mut earlier = Vec::new();
+            if !quick {
+                progress.set(0, "sampling the shards");
+                earlier = self.shards("", 0).await.unwrap_or_default();
+                tokio::time::sleep(SAMPLE_INTERVAL).await;
+            }
+            progress.set(0, "checking nodes, shards and actions");
+            let source = self.admin_source();
+            match gather::sample(&source, &ListShardsRequest::default()).await {
+                Ok(sample) => facts = Facts { earlier, ..gather::facts(&source, sample).await },
+                Err(failure) if failure.is_access_denied() => return Err(failure),
+                Err(failure) => facts.unanswered.push(failure.to_string()),
+            }
         }
-        if !quick {
-            progress.set(0, "sampling the shards");
-            facts.earlier = self.shards("", 0).await.unwrap_or_default();
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
-        }
-        progress.set(0, "checking nodes, shards and actions");
-        let admin = self.admin();
-        let schedules = async { admin.list_backup_schedules(ListBackupSchedulesRequest {}).await.ok() };
-        let catalog =
-            async { admin.get_catalog(GetCatalogRequest {}).await.map_err(|error| error.read("read the catalog")) };
-        let (nodes, keyspaces, shards, actions, schedules, catalog) =
-            tokio::join!(self.nodes(), self.keyspaces(), self.shards("", 0), self.actions(false), schedules, catalog);
-        if let Err(failure) = &nodes
-            && failure.is_access_denied()
-        {
-            return Err(failure.clone());
-        }
-        let failures = [
-            nodes.as_ref().err(),
-            keyspaces.as_ref().err(),
-            shards.as_ref().err(),
-            actions.as_ref().err(),
-            catalog.as_ref().err(),
-        ];
-        facts.unanswered = failures.into_iter().flatten().map(ToString::to_string).collect();
-        facts.nodes = nodes.unwrap_or_default();
         let members = facts.nodes.iter().filter_map(|listing| Some(listing.node.as_ref()?.address.as_str()));
-        facts.script_nodes.extend(started_here(members));
-        facts.keyspaces = keyspaces.unwrap_or_default().into_iter().filter_map(|listing| listing.keyspace).collect();
-        facts.shards = shards.unwrap_or_default();
-        facts.actions = actions.unwrap_or_default();
-        // Only the catalog's leader answers this call. Without a leader it would delay the report of the outage until
-        // the timeout.
-        if !facts.shards.iter().any(is_unavailable_catalog) {
-            facts.balance = admin.get_balance(GetBalanceRequest {}).await.ok();
-        }
-        let catalog = catalog.unwrap_or_default();
-        // A failed call must not hide a late backup. Older builds have neither the call nor schedules.
-        facts.schedules = match schedules {
-            Some(listed) => listed.schedules,
-            None => catalog.catalog.iter().flat_map(|catalog| catalog.backup_schedules.clone()).collect(),
-        };
-        facts.orphaned_keyspaces = catalog.catalog.as_ref().map(orphaned_keyspaces).unwrap_or_default();
-        facts.full_tenants = catalog.full_tenants;
-        facts.tenants = [catalog.catalog.unwrap_or_default().tenants, catalog.deleted_tenants].concat();
-        if facts.keyspaces.iter().any(blocks_redis) {
-            facts.has_redis_port = self.has_redis_port().await;
-        }
-        if facts.keyspaces.iter().any(|keyspace| keyspace.link.is_some()) {
-            facts.standbys = Some(standbys(&self.client, &[]).await.map(following).map_err(|error| error.to_string()));
-        }
+        facts.script_nodes = started_here(members.chain(endpoints.iter().map(|endpoint| endpoint.address.as_str())));
+        facts.endpoints = endpoints;
+        facts.standbys = self.read_standbys(&facts).await;
         Ok(facts)
+    }
+
+    /// Reads the state of the standby keyspaces that serve requests. Nodes of earlier releases do not report it.
+    async fn read_standbys(&self, facts: &Facts) -> Option<Result<Vec<Standby>, String>> {
+        let served = served_keyspaces(facts);
+        let names = facts.keyspaces.iter().filter(|keyspace| is_standby(keyspace)).map(|keyspace| &keyspace.name);
+        let names: Vec<String> = names.filter(|name| served.contains(name.as_str())).cloned().collect();
+        if names.is_empty() {
+            return None;
+        }
+        Some(standbys(&self.client, &names).await.map(following).map_err(|error| error.to_string()))
     }
 }
 
-/// Returns whether a shard can serve requests. Its leader may not have noticed yet that most replicas are down.
-fn serves(listing: &ShardListing) -> bool {
-    let down = listing.replicas.iter().filter(|replica| replica.role == "down").count();
-    leader_of(listing).is_some_and(|leader| !leader.no_quorum) && down * 2 < listing.replicas.len()
-}
-
-/// Returns whether all shards of a keyspace can serve requests.
-fn is_served(facts: &Facts, keyspace: &str) -> bool {
-    facts.shards.iter().filter(|listing| listing.keyspace == keyspace).all(serves)
-}
-
-fn is_unavailable_catalog(listing: &ShardListing) -> bool {
-    !serves(listing) && listing.shard.as_ref().is_some_and(|shard| shard.shard_id == SYSTEM_SHARD.0)
+/// Returns the names of the data keyspaces that can be read: all their shards are available, and their tenant was not
+/// erased.
+fn served_keyspaces(facts: &Facts) -> BTreeSet<&str> {
+    // Without its shards, nothing is known about a keyspace.
+    if facts.shards.is_empty() {
+        return BTreeSet::new();
+    }
+    let assessment = Assessment::of(&facts.nodes, &facts.shards);
+    let keyspaces = facts.keyspaces.iter().filter(|one| one.keyspace_id != SYSTEM_KEYSPACE.0 && !facts.is_erased(one));
+    let mut names: BTreeSet<&str> = keyspaces.map(|keyspace| keyspace.name.as_str()).collect();
+    for listing in facts.shards.iter().filter(|listing| assessment.outage(listing).is_some()) {
+        names.remove(listing.keyspace.as_str());
+    }
+    names
 }
 
 fn following(linked: Vec<kv_mirror::standby::Standby>) -> Vec<Standby> {

@@ -1,23 +1,23 @@
-//! `kvctl health`: checks that an endpoint responds and that every shard can serve requests. `doctor` reuses its
+//! `kvctl health`: checks that an endpoint responds, that every shard can serve requests, and that no disk hangs. `doctor` reuses its
 //! probes.
 //!
-//! Not here: diagnosing the cause of a problem (`doctor`).
+//! Not here: the verdict (kv-view's `assessment`); remedies (`doctor`).
 
 use std::time::Duration;
 
 use futures::future::join_all;
 use kv_net::dial::{Settings, dial};
 use kv_proto::errors::ServiceError;
-use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
+use kv_proto::pb::admin::v1::GetNodeStatusRequest;
 use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
-use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeListing, NodeState, ReplicaRole, ShardListing};
-use kv_view::doctor::{NO_ANSWER_IN_TIME, read_only_shards};
+use kv_view::assessment::Assessment;
+use kv_view::doctor::NO_ANSWER_IN_TIME;
+use kv_view::gather::Sample;
 use kv_view::human;
-use kv_view::shards::{full_disks, lacks_quorum};
+use kv_view::shards::{ShardState, full_disks};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::commands::diagnose::status::{joint, leaderless, with_empty_voters, without_quorum};
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
 use crate::io::output::{Grid, Text, toned};
@@ -25,9 +25,6 @@ use crate::io::style::{Style, Tone};
 
 /// An endpoint that takes longer counts as unreachable, unless all do.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The number of voters that the catalog gets once that many nodes are active.
-const CATALOG_VOTERS: usize = 3;
 
 /// The result of probing one endpoint.
 #[derive(Clone, Debug)]
@@ -45,91 +42,6 @@ pub(crate) struct Probe {
 pub(crate) fn check_access(probes: &[Probe]) -> Result<(), Failure> {
     let refusal = probes.iter().find_map(|probe| probe.refusal.clone());
     refusal.filter(|_| probes.iter().all(|probe| probe.answer.is_err())).map_or(Ok(()), Err)
-}
-
-/// Shards that can serve neither writes nor linearizable reads.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct UnavailableShards {
-    /// Shards without a leader.
-    leaderless: Vec<u64>,
-    /// Shards whose leader cannot reach a quorum.
-    no_quorum: Vec<u64>,
-    /// The remark on the full disks that cost these shards their quorum, if any do.
-    full_disks: String,
-    /// The catalog of a new cluster still lacks voters, so it would stop serving with one node.
-    catalog_lacks_voters: bool,
-}
-
-impl UnavailableShards {
-    fn of(shards: &[ShardListing]) -> Self {
-        let full_disks = full_disks(shards.iter().filter(|listing| lacks_quorum(listing)));
-        Self {
-            leaderless: leaderless(shards),
-            no_quorum: without_quorum(shards),
-            full_disks,
-            catalog_lacks_voters: false,
-        }
-    }
-
-    fn why(&self) -> Vec<String> {
-        let of = |shards: &[u64], what: &str| match shards {
-            [] => None,
-            [only] => Some(format!("shard {only} has {what}")),
-            several => Some(format!("shards {} have {what}", human::list(several))),
-        };
-        let quorum = of(&self.no_quorum, &format!("no quorum{}", self.full_disks));
-        let catalog = self.catalog_lacks_voters.then(|| "the catalog does not have its three voters yet".to_owned());
-        of(&self.leaderless, "no leader").into_iter().chain(quorum).chain(catalog).collect()
-    }
-}
-
-/// The defects of a cluster that may still serve all requests.
-#[derive(Clone, Debug, Default)]
-struct Defects {
-    /// The number of shards with a replica that is down.
-    degraded_shards: usize,
-    empty_voter_shards: Vec<u64>,
-    joint_shards: Vec<u64>,
-    full_nodes: Vec<u64>,
-}
-
-impl Defects {
-    fn of(shards: &[ShardListing], nodes: &[NodeListing]) -> Self {
-        let has_down_replica = |listing: &&ShardListing| listing.replicas.iter().any(|replica| replica.role == "down");
-        let statuses = nodes.iter().filter_map(|listing| listing.status.as_ref());
-        Self {
-            degraded_shards: shards.iter().filter(has_down_replica).count(),
-            empty_voter_shards: with_empty_voters(shards),
-            joint_shards: joint(shards),
-            full_nodes: statuses.filter(|status| status.read_only).map(|status| status.node_id).collect(),
-        }
-    }
-
-    fn describe(&self) -> Option<String> {
-        let degraded = self.degraded_shards;
-        let down = (degraded > 0).then(|| format!("a replica is down in {}", human::count(degraded, "shard")));
-        let of = |shards: &[u64], what: &str| (!shards.is_empty()).then(|| format!("{what} {}", human::shards(shards)));
-        let empty = of(&self.empty_voter_shards, "a voter has no data yet in");
-        let joint = of(&self.joint_shards, "a change of voters is unfinished in");
-        let full = match self.full_nodes.as_slice() {
-            [] => None,
-            [node] => Some(format!("the disk of node {node} is full")),
-            nodes => Some(format!("the disks of nodes {} are full", human::list(nodes))),
-        };
-        [down, empty, joint, full].into_iter().flatten().reduce(|all, next| format!("{all}, and {next}"))
-    }
-}
-
-/// Returns whether the catalog has fewer than three voters although enough nodes answer and no operator forced that.
-fn catalog_lacks_voters(shards: &[ShardListing], nodes: &[NodeListing]) -> bool {
-    let mut descriptors = shards.iter().filter_map(|listing| listing.shard.as_ref());
-    let Some(catalog) = descriptors.find(|shard| shard.shard_id == SYSTEM_SHARD.0) else { return false };
-    let voters = catalog.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter).count();
-    if voters >= CATALOG_VOTERS || catalog.fewer_voters {
-        return false;
-    }
-    let answering = nodes.iter().filter(|listing| listing.status.is_some()).filter_map(|listing| listing.node.as_ref());
-    answering.filter(|node| node.state() == NodeState::Active).count() >= CATALOG_VOTERS
 }
 
 impl Context {
@@ -170,54 +82,35 @@ impl Context {
 
     /// Runs `health`.
     pub(crate) async fn health(&self) -> Result<Exit, Failure> {
-        let (probes, shards, nodes) = tokio::join!(self.probes(), self.shards("", 0), self.nodes());
-        let nodes = nodes.unwrap_or_default();
+        let (probes, sample) = tokio::join!(self.probes(), self.sample("", 0));
         check_access(&probes)?;
-        if let Err(failure) = &shards
-            && failure.is_access_denied()
-        {
-            return Err(failure.clone());
-        }
-        let (count, unavailable, unknown) = match &shards {
-            Ok(shards) => {
-                let catalog_lacks_voters = catalog_lacks_voters(shards, &nodes);
-                (shards.len(), UnavailableShards { catalog_lacks_voters, ..UnavailableShards::of(shards) }, None)
-            }
-            Err(failure) => (0, UnavailableShards::default(), Some(failure.to_string())),
+        let (sample, unknown) = match sample {
+            Ok(sample) => (sample, None),
+            Err(failure) if failure.is_access_denied() => return Err(failure),
+            Err(failure) => (Sample::default(), Some(failure.to_string())),
         };
-        let serves_data = shards
-            .iter()
-            .flatten()
-            .any(|listing| listing.shard.as_ref().is_some_and(|shard| shard.keyspace_id != SYSTEM_KEYSPACE.0));
-        let answers = probes.iter().any(|probe| probe.answer.is_ok());
-        let healthy = answers && unknown.is_none() && unavailable == UnavailableShards::default() && serves_data;
-        let listed = shards.as_deref().unwrap_or_default();
-        let read_only = read_only_shards(listed, &nodes);
-        let defects = Defects::of(listed, &nodes);
+        let assessment = sample.assess();
+        let healthy = probes.iter().any(|probe| probe.answer.is_ok()) && assessment.is_healthy();
         let json = json!({
             "healthy": healthy,
             "endpoints": probes.iter().map(probe_json).collect::<Vec<_>>(),
-            "shards": count,
-            "leaderless_shards": unavailable.leaderless,
-            "no_quorum_shards": unavailable.no_quorum,
-            "read_only_shards": read_only,
-            "catalog_lacks_voters": unavailable.catalog_lacks_voters,
-            "empty_voter_shards": defects.empty_voter_shards,
-            "joint_shards": defects.joint_shards,
-            "full_nodes": defects.full_nodes,
+            "shards": sample.shards.len(),
+            "leaderless_shards": assessment.leaderless_shards,
+            "no_quorum_shards": assessment.no_quorum_shards,
+            "read_only_shards": assessment.read_only_shards,
+            "catalog_lacks_voters": assessment.catalog_lacks_voters,
+            "empty_voter_shards": assessment.empty_voter_shards,
+            "joint_shards": assessment.joint_shards,
+            "full_nodes": assessment.full_nodes,
+            "sick_nodes": assessment.sick_nodes(),
             "error": unknown,
         });
         self.output.show(json, |style| {
-            let mut verdict = verdict(healthy, count, &unavailable, unknown.as_deref(), style);
-            // The exit code stays 0, because scripts wait for it before they add a node or change a setting.
-            if healthy && !read_only.is_empty() {
-                verdict = read_only_verdict(read_only.len(), count, &full_disks(shards.iter().flatten()), style);
-            } else if let Some(defects) = defects.describe().filter(|_| healthy) {
-                verdict += &style.paint(&format!(", but {defects}: run kvctl doctor"), Tone::Warn);
-            } else if !read_only.is_empty() {
-                let blocked = format!("full disks block the writes to {}", human::shards(&read_only));
-                verdict = format!("{}\n{verdict}", style.paint(&blocked, Tone::Bad));
-            }
+            let verdict = if healthy {
+                good_verdict(&sample, &assessment, style)
+            } else {
+                bad_verdict(&sample, &assessment, unknown.as_deref(), style)
+            };
             format!("{}\n\n{verdict}", table(&probes).render(style))
         })?;
         Ok(if healthy { Exit::Ok } else { Exit::Problems })
@@ -247,23 +140,60 @@ fn table(probes: &[Probe]) -> Grid {
     grid
 }
 
-fn verdict(
-    healthy: bool,
-    shards: usize,
-    unavailable: &UnavailableShards,
-    unknown: Option<&str>,
-    style: Style,
-) -> String {
-    if healthy {
-        let text = format!("healthy: all {} have a leader", human::count(shards, "shard"));
-        return style.paint(&text, Tone::Good);
+fn good_verdict(sample: &Sample, assessment: &Assessment, style: Style) -> String {
+    let shards = sample.shards.len();
+    // The exit code stays 0, because scripts wait for it before they add a node or change a setting.
+    if !assessment.read_only_shards.is_empty() {
+        return read_only_verdict(assessment.read_only_shards.len(), shards, &full_disks(&sample.shards), style);
     }
-    let why = match (unknown, unavailable.why().as_slice()) {
-        (Some(why), _) => why.to_owned(),
-        (None, []) => "there is no keyspace for data yet; a new cluster waits for its first nodes".to_owned(),
-        (None, reasons) => reasons.join(", "),
+    let verdict = style.paint(&format!("healthy: all {} have a leader", human::count(shards, "shard")), Tone::Good);
+    match defects(sample, assessment).join(", and ").as_str() {
+        "" => verdict,
+        defects => verdict + &style.paint(&format!(", but {defects}: run kvctl doctor"), Tone::Warn),
+    }
+}
+
+/// Describes the defects of a cluster that serves all requests.
+fn defects(sample: &Sample, assessment: &Assessment) -> Vec<String> {
+    let degraded = assessment.degraded_shards.len();
+    let down = (degraded > 0).then(|| format!("a replica is down in {}", human::count(degraded, "shard")));
+    let of = |shards: &[u64], what: &str| (!shards.is_empty()).then(|| format!("{what} {}", human::shards(shards)));
+    let empty = of(&assessment.empty_voter_shards, "a voter has no data yet in");
+    let joint = of(&assessment.joint_shards, "a change of voters is unfinished in");
+    let outdated = of(&sample.outdated_shards, "the node that answered has an outdated record of");
+    let full = match assessment.full_nodes.as_slice() {
+        [] => None,
+        [node] => Some(format!("the disk of node {node} is full")),
+        nodes => Some(format!("the disks of nodes {} are full", human::list(nodes))),
     };
-    format!("{}\nrun kvctl doctor for a diagnosis", style.paint(&format!("not healthy: {why}"), Tone::Bad))
+    let sick = assessment.sick_nodes().into_iter().map(|sick| sick.description);
+    sick.chain([down, empty, joint, outdated, full].into_iter().flatten()).collect()
+}
+
+/// `unknown` is the reason why the cluster's state could not be read.
+fn bad_verdict(sample: &Sample, assessment: &Assessment, unknown: Option<&str>, style: Style) -> String {
+    let of = |shards: &[u64], what: &str| match shards {
+        [] => None,
+        [only] => Some(format!("shard {only} has {what}")),
+        several => Some(format!("shards {} have {what}", human::list(several))),
+    };
+    let full = full_disks(sample.shards.iter().filter(|listing| assessment.state(listing) == ShardState::NoQuorum));
+    let reasons = [
+        unknown.map(str::to_owned),
+        of(&assessment.leaderless_shards, "no leader"),
+        of(&assessment.no_quorum_shards, &format!("no quorum{full}")),
+        assessment.catalog_lacks_voters.then(|| "the catalog does not have its three voters yet".to_owned()),
+    ];
+    let sick = assessment.sick_nodes().into_iter().map(|sick| sick.description);
+    let mut why = reasons.into_iter().flatten().chain(sick).collect::<Vec<_>>().join(", ");
+    if why.is_empty() {
+        "there is no keyspace for data yet; a new cluster waits for its first nodes".clone_into(&mut why);
+    }
+    let read_only = &assessment.read_only_shards;
+    let blocked =
+        (!read_only.is_empty()).then(|| format!("full disks block the writes to {}\n", human::shards(read_only)));
+    let verdict = format!("{}not healthy: {why}", blocked.unwrap_or_default());
+    format!("{}\nrun kvctl doctor for a diagnosis", style.paint(&verdict, Tone::Bad))
 }
 
 fn read_only_verdict(read_only: usize, shards: usize, full_disks: &str, style: Style) -> String {
@@ -278,13 +208,14 @@ mod tests {
 
     #[test]
     fn a_verdict_names_the_shards_without_a_leader_and_those_without_a_quorum() {
-        let mut unavailable = UnavailableShards { leaderless: vec![4, 6], ..UnavailableShards::default() };
-        let text = verdict(false, 7, &unavailable, None, Style::default());
+        let sample = Sample { shards: vec![Default::default(); 7], ..Sample::default() };
+        let mut assessment = Assessment { leaderless_shards: vec![4, 6], ..Assessment::default() };
+        let text = bad_verdict(&sample, &assessment, None, Style::default());
         assert_eq!(text, "not healthy: shards 4 and 6 have no leader\nrun kvctl doctor for a diagnosis");
-        unavailable.no_quorum = vec![5];
-        let text = verdict(false, 7, &unavailable, None, Style::default());
+        assessment.no_quorum_shards = vec![5];
+        let text = bad_verdict(&sample, &assessment, None, Style::default());
         assert!(text.starts_with("not healthy: shards 4 and 6 have no leader, shard 5 has no quorum\n"), "{text}");
-        let text = verdict(true, 7, &UnavailableShards::default(), None, Style::default());
+        let text = good_verdict(&sample, &Assessment::default(), Style::default());
         assert_eq!(text, "healthy: all 7 shards have a leader");
     }
 

@@ -8,10 +8,12 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use kv_proto::pb::admin::v1::{NodeListing, NodeState, ShardListing};
+use kv_proto::pb::admin::v1::{ActionState, NodeListing, NodeState};
+use kv_view::assessment::Assessment;
+use kv_view::gather::Sample;
 use kv_view::human;
 use kv_view::nodes::leaders;
-use kv_view::shards::{data_bytes, empty_voters, is_joint, lacks_quorum, leader_of};
+use kv_view::shards::data_bytes;
 use serde_json::{Value, json};
 
 use crate::commands::cluster::node::id;
@@ -162,8 +164,9 @@ impl Context {
     }
 
     async fn status_summary(&self) -> Result<Exit, Failure> {
-        let (catalog, nodes, shards, actions) =
-            futures::try_join!(self.catalog(), self.nodes(), self.shards("", 0), self.actions(true))?;
+        let sample = self.sample("", 0).await?;
+        let assessment = sample.assess();
+        let Sample { catalog, nodes, shards, .. } = sample;
         let members: Vec<NodeListing> = nodes
             .into_iter()
             .filter(|listing| listing.node.as_ref().is_some_and(|node| node.state() != NodeState::Removed))
@@ -176,26 +179,23 @@ impl Context {
             unreachable: members.iter().filter(|listing| listing.status.is_none()).map(id).collect(),
             keyspaces: catalog.keyspaces.len(),
             shards: shards.len(),
-            leaderless: leaderless(&shards),
-            no_quorum: without_quorum(&shards),
-            read_only: ids(shards.iter().filter(|listing| kv_view::shards::state(listing) == "read-only")),
-            empty_voters: with_empty_voters(&shards),
-            joint: joint(&shards),
+            assessment,
             data_bytes: shards.iter().map(data_bytes).sum(),
-            running_actions: actions.len(),
+            running_actions: catalog.actions.iter().filter(|action| action.state() == ActionState::Running).count(),
             memory_storage: members.iter().find_map(|listing| kv_view::nodes::memory_storage(listing.status.as_ref()?)),
         };
         let json = json!({
             "cluster_id": summary.cluster_id,
             "nodes": summary.nodes,
             "silent_nodes": summary.unreachable,
+            "sick_nodes": summary.assessment.sick_nodes(),
             "keyspaces": summary.keyspaces,
             "shards": summary.shards,
-            "leaderless_shards": summary.leaderless,
-            "no_quorum_shards": summary.no_quorum,
-            "read_only_shards": summary.read_only,
-            "empty_voter_shards": summary.empty_voters,
-            "joint_shards": summary.joint,
+            "leaderless_shards": summary.assessment.leaderless_shards,
+            "no_quorum_shards": summary.assessment.no_quorum_shards,
+            "read_only_shards": summary.assessment.read_only_shards,
+            "empty_voter_shards": summary.assessment.empty_voter_shards,
+            "joint_shards": summary.assessment.joint_shards,
             "data_bytes": summary.data_bytes,
             "in_memory": summary.memory_storage.is_some(),
             "running_actions": summary.running_actions,
@@ -206,43 +206,13 @@ impl Context {
     }
 }
 
-/// Returns the IDs of the shards that have no leader.
-pub(crate) fn leaderless(shards: &[ShardListing]) -> Vec<u64> {
-    ids(shards.iter().filter(|listing| leader_of(listing).is_none()))
-}
-
-/// Returns the IDs of the shards whose leader cannot reach a quorum.
-pub(crate) fn without_quorum(shards: &[ShardListing]) -> Vec<u64> {
-    ids(shards.iter().filter(|listing| lacks_quorum(listing)))
-}
-
-/// Returns the IDs of the shards with a voter that has no data yet.
-pub(crate) fn with_empty_voters(shards: &[ShardListing]) -> Vec<u64> {
-    ids(shards.iter().filter(|listing| !empty_voters(listing).is_empty()))
-}
-
-/// Returns the IDs of the shards whose change of voters is unfinished.
-pub(crate) fn joint(shards: &[ShardListing]) -> Vec<u64> {
-    ids(shards.iter().filter(|listing| is_joint(listing)))
-}
-
-fn ids<'a>(shards: impl Iterator<Item = &'a ShardListing>) -> Vec<u64> {
-    let mut ids: Vec<u64> = shards.filter_map(|listing| Some(listing.shard.as_ref()?.shard_id)).collect();
-    ids.sort_unstable();
-    ids
-}
-
 struct ClusterSummary {
     cluster_id: String,
     nodes: usize,
     unreachable: Vec<u64>,
     keyspaces: usize,
     shards: usize,
-    leaderless: Vec<u64>,
-    no_quorum: Vec<u64>,
-    read_only: Vec<u64>,
-    empty_voters: Vec<u64>,
-    joint: Vec<u64>,
+    assessment: Assessment,
     data_bytes: u64,
     running_actions: usize,
     memory_storage: Option<String>,
@@ -250,15 +220,17 @@ struct ClusterSummary {
 
 impl ClusterSummary {
     fn render(&self, style: Style) -> String {
+        let sick = self.assessment.sick_nodes();
         let nodes = match self.unreachable.as_slice() {
+            [] if !sick.is_empty() => (format!("{}, all reachable; {} sick", self.nodes, sick.len()), Tone::Bad),
             [] => (format!("{}, all reachable", self.nodes), Tone::Good),
             unreachable => (format!("{}; unreachable: {}", self.nodes, human::nodes(unreachable)), Tone::Bad),
         };
         let mut shards = (format!("{}, all with a leader", self.shards), Tone::Good);
         let problems = [
-            ("without a leader", &self.leaderless),
-            ("without a quorum", &self.no_quorum),
-            ("read-only for lack of disk space", &self.read_only),
+            ("without a leader", &self.assessment.leaderless_shards),
+            ("without a quorum", &self.assessment.no_quorum_shards),
+            ("read-only for lack of disk space", &self.assessment.read_only_shards),
         ];
         let problems = problems.iter().filter(|(_, shards)| !shards.is_empty());
         let problems: Vec<String> =
@@ -266,7 +238,10 @@ impl ClusterSummary {
         if !problems.is_empty() {
             shards = (format!("{}{}", self.shards, problems.concat()), Tone::Bad);
         }
-        for (what, ids) in [("with empty voters", &self.empty_voters), ("changing voters", &self.joint)] {
+        for (what, ids) in [
+            ("with empty voters", &self.assessment.empty_voter_shards),
+            ("changing voters", &self.assessment.joint_shards),
+        ] {
             if !ids.is_empty() {
                 let tone = if shards.1 == Tone::Bad { Tone::Bad } else { Tone::Warn };
                 shards = (format!("{}; {what}: {}", shards.0, human::shards(ids)), tone);
@@ -286,7 +261,8 @@ impl ClusterSummary {
         ];
         let mut text = String::new();
         let storage = self.memory_storage.clone().map(|storage| ("Storage", (storage, Tone::Warn)));
-        for (name, (value, tone)) in facts.into_iter().chain(storage) {
+        let sick = sick.into_iter().map(|sick| ("Problem", (sick.description, Tone::Bad)));
+        for (name, (value, tone)) in facts.into_iter().chain(storage).chain(sick) {
             // Writing to a string cannot fail.
             let _ =
                 writeln!(text, "{}  {}", style.paint(&format!("{name:<9}"), Tone::Strong), style.paint(&value, tone));
@@ -359,16 +335,12 @@ mod tests {
     #[test]
     fn the_summary_distinguishes_shards_without_a_leader_from_those_without_a_quorum() {
         let mut summary = ClusterSummary {
-            empty_voters: Vec::new(),
-            joint: Vec::new(),
             cluster_id: "c".into(),
             nodes: 3,
             unreachable: vec![3],
             keyspaces: 2,
             shards: 7,
-            leaderless: Vec::new(),
-            no_quorum: vec![2, 3],
-            read_only: Vec::new(),
+            assessment: Assessment { no_quorum_shards: vec![2, 3], ..Assessment::default() },
             data_bytes: 0,
             running_actions: 0,
             memory_storage: None,
@@ -376,10 +348,10 @@ mod tests {
         let text = summary.render(Style::default());
         assert!(text.contains("Shards     7; without a quorum: shards 2 and 3\n"), "{text}");
         assert!(text.contains("Nodes      3; unreachable: node 3\n"), "{text}");
-        summary.leaderless = vec![5];
+        summary.assessment.leaderless_shards = vec![5];
         let text = summary.render(Style::default());
         assert!(text.contains("Shards     7; without a leader: shard 5; without a quorum: shards 2 and 3\n"), "{text}");
-        (summary.leaderless, summary.no_quorum) = (Vec::new(), Vec::new());
+        summary.assessment = Assessment::default();
         assert!(summary.render(Style::default()).contains("Shards     7, all with a leader\n"));
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{Node, NodeListing, NodeState, NodeStatus, Replica, ReplicaRole, Shard, ShardListing};
+use kv_view::assessment::Assessment;
 use kv_view::nodes::is_member;
 use kv_view::shards::{leader_of, status_of};
 use tokio::time::Instant;
@@ -141,19 +142,20 @@ pub(super) struct CatchUp {
 impl CatchUp {
     /// Returns why no node may be restarted now.
     pub(super) fn obstacle(&mut self, sample: &Sample) -> Option<String> {
-        sample.members().find_map(|(node, status)| node_obstacle(node, status)).or_else(|| {
+        let assessment = Assessment::of(&sample.nodes, &sample.shards);
+        let sick = assessment.sick_nodes().into_iter().next().map(|sick| sick.description);
+        sick.or_else(|| sample.members().find_map(|(node, status)| node_obstacle(node, status))).or_else(|| {
             for leader in sample.shards.iter().filter_map(leader_of) {
                 self.targets.entry(leader.shard_id).or_insert(leader.committed_index);
             }
-            sample.shards.iter().find_map(|listing| self.shard_obstacle(listing))
+            sample.shards.iter().find_map(|listing| self.shard_obstacle(listing, &assessment))
         })
     }
 
-    fn shard_obstacle(&self, listing: &ShardListing) -> Option<String> {
+    fn shard_obstacle(&self, listing: &ShardListing, assessment: &Assessment) -> Option<String> {
         let shard = listing.shard.as_ref()?;
         let id = shard.shard_id;
-        let has_leader = leader_of(listing).is_some_and(|leader| !leader.no_quorum);
-        let Some(target) = self.targets.get(&id).filter(|_| has_leader) else {
+        let Some(target) = self.targets.get(&id).filter(|_| assessment.state(listing).is_available()) else {
             return Some(format!("shard {id} has no leader with a quorum"));
         };
         voters(shard).find_map(|voter| {

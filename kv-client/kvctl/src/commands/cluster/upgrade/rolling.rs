@@ -1,7 +1,7 @@
 //! `kvctl upgrade run`: restarts the nodes one at a time with the operator's command.
 //!
 //! Invariants:
-//! - a node is restarted only while all nodes respond and all voters have caught up;
+//! - a node is restarted only while all nodes respond, none is sick, and all voters have caught up;
 //! - progress is read from the nodes' versions, so running the command again resumes the upgrade;
 //! - text from the cluster reaches the restart command only in validated environment variables.
 //!
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use kv_proto::levels::NEWEST;
-use kv_view::human;
+use kv_view::{gather, human};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -124,8 +124,9 @@ impl Context {
         let mut catch_up = CatchUp::default();
         loop {
             let requested = Instant::now();
-            let obstacle = match tokio::try_join!(self.nodes(), self.shards("", 0)) {
-                Ok((nodes, shards)) => {
+            let obstacle = match self.sample("", 0).await {
+                Ok(gathered) if !gathered.outdated_shards.is_empty() => "the node's catalog is out of date".to_owned(),
+                Ok(gather::Sample { nodes, shards, .. }) => {
                     let sample = Sample { nodes, shards, requested, received: Instant::now() };
                     match check(&sample).map_err(stopped)?.or_else(|| catch_up.obstacle(&sample)) {
                         Some(obstacle) => obstacle,

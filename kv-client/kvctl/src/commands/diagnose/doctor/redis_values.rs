@@ -13,21 +13,23 @@ use kv_view::doctor::redis_values::{Unfinished, ValueCheck};
 use kv_view::doctor::{Facts, Finding};
 use tokio::time::timeout;
 
-use super::is_served;
+use super::served_keyspaces;
 
 /// Checks all `readable` databases at the same time, each for at most `limit`.
 pub(super) async fn findings(client: &Client, facts: &Facts, readable: &[String], limit: Duration) -> Vec<Finding> {
     // A standby gets heads before their pages while it copies. Its values are those of its primary.
     let is_standby = |keyspace: &Keyspace| keyspace.link.as_ref().is_some_and(|link| link.role() == LinkRole::Follows);
-    let checked =
-        facts.keyspaces.iter().filter(|keyspace| keyspace.state() != KeyspaceState::Deleting && !is_standby(keyspace));
+    let served = &served_keyspaces(facts);
+    let checked = facts.keyspaces.iter().filter(|keyspace| {
+        keyspace.state() != KeyspaceState::Deleting && !is_standby(keyspace) && !facts.is_erased(keyspace)
+    });
     let checks = checked.filter_map(|keyspace| {
         let database = database(&keyspace.name)?;
         Some(async move {
             if readable.contains(&keyspace.name) {
                 return check(client, &keyspace.name, database, limit).await;
             }
-            let why = if is_served(facts, &keyspace.name) {
+            let why = if served.contains(keyspace.name.as_str()) {
                 Unfinished::Failed("this user may not read the whole keyspace".to_owned())
             } else {
                 Unfinished::Unavailable

@@ -17,9 +17,10 @@ pub(crate) async fn of_keyspaces(client: &Client, names: impl IntoIterator<Item 
 }
 
 /// Like [`of_keyspaces`], and also covers the etcd keyspaces that an overwriting restore has closed without a marker.
-/// Names the keyspaces that could not be checked, unless an outage explains that.
+/// Names the keyspaces that could not be checked, unless an outage or an erased tenant explains that.
 pub(crate) async fn of_cluster(client: &Client, readable: &[String], facts: &Facts) -> Vec<Finding> {
     let mut checked = check_restores(client, readable.to_vec()).await;
+    let served = super::served_keyspaces(facts);
     let mut unchecked = Vec::new();
     for keyspace in facts.keyspaces.iter().filter(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0) {
         let name = &keyspace.name;
@@ -27,7 +28,7 @@ pub(crate) async fn of_cluster(client: &Client, readable: &[String], facts: &Fac
             checked.entry(name.clone()).or_default().get_or_insert_default();
         } else if !checked.contains_key(name)
             && keyspace.state() == KeyspaceState::Ready
-            && super::is_served(facts, name)
+            && served.contains(name.as_str())
         {
             unchecked.push(name.as_str());
         }
