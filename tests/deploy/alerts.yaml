@@ -21,6 +21,26 @@ tests:
       - eval_time: 35m
         expr: count by (alertname) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvNodeNotReady"}', value: 1 }]
+  - name: KvDiskHung
+    interval: 1m
+    input_series:
+      - { series: 'kv_unfit{job="kv",instance="a",cause="hung_disk"}', values: 0x9 1x30 }
+      - { series: 'kv_may_lead{job="kv",instance="a"}', values: 1x9 0x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvDiskHung"}', value: 1 }]
+  - name: KvNodeCutOff
+    interval: 1m
+    input_series:
+      - { series: 'kv_unfit{job="kv",instance="a",cause="no_inbound_links"}', values: 0x9 1x30 }
+      - { series: 'kv_may_lead{job="kv",instance="a"}', values: 1x9 0x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvNodeCutOff"}', value: 1 }]
   - name: KvShardUnavailable
     interval: 1m
     input_series:
@@ -172,6 +192,15 @@ tests:
       - eval_time: 35m
         expr: count by (alertname) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvConsumerLost"}', value: 1 }]
+  - name: KvStandbyBehind
+    interval: 1m
+    input_series:
+      - { series: 'kv_standby_lag_seconds{job="kv",instance="a",keyspace="orders"}', values: 5x9 0+60x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvStandbyBehind"}', value: 1 }]
   - name: KvTransactionStuck
     interval: 1m
     input_series:

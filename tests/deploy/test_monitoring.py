@@ -48,8 +48,8 @@ def expressions() -> set[str]:
     panels = json.loads((DEPLOY / "grafana/kv.json").read_text())["panels"]
     shown = [target["expr"] for panel in panels for target in panel.get("targets", [])]
     metrics = {name for rule in RULES for name in re.findall(r"\bkv_\w+", rule["expr"])}
-    # The first metric needs a node with a configured certificate, and the second needs a disk that fills for a day.
-    metrics -= {"kv_certificate_expiry_seconds", "kv_disk_full_in_seconds"}
+    # These need a configured certificate, a disk that fills for a day, and a second cluster.
+    metrics -= {"kv_certificate_expiry_seconds", "kv_disk_full_in_seconds", "kv_standby_lag_seconds"}
     return metrics | {one.replace("$cluster", "local").replace("$__rate_interval", "1m") for one in shown}
 
 

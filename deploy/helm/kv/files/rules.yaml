@@ -17,6 +17,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is running but not ready"
           runbook: docs/monitoring.md#kvnodenotready
+      - alert: KvDiskHung
+        expr: kv_unfit{cause="hung_disk"} == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is sick: its disk hangs"
+          runbook: docs/monitoring.md#kvdiskhung
+      - alert: KvNodeCutOff
+        expr: kv_unfit{cause=~"no_inbound_links|no_outbound_links"} == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is sick: its connections work in one direction only ({{ $labels.cause }})"
+          runbook: docs/monitoring.md#kvnodecutoff
       - alert: KvShardUnavailable
         expr: count by (cluster) (max by (cluster, shard) (kv_shard_leader - kv_shard_no_quorum) < 1)
         for: 1m
@@ -58,7 +72,8 @@ groups:
           summary: "{{ $labels.instance }} is read-only and rejects writes"
           runbook: docs/monitoring.md#kvdiskfull
       - alert: KvClockOff
-        expr: kv_may_lead == 0 unless kv_read_only == 1
+        # A node that was sick declines leadership for up to 16 minutes more.
+        expr: kv_may_lead == 0 unless kv_read_only == 1 unless ignoring (cause) max_over_time(kv_unfit[17m]) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -126,6 +141,13 @@ groups:
         annotations:
           summary: "consumer {{ $labels.consumer }} in keyspace {{ $labels.keyspace }} has lost its position"
           runbook: docs/monitoring.md#kvconsumerlost
+      - alert: KvStandbyBehind
+        expr: min by (cluster, keyspace) (kv_standby_lag_seconds) > 60
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "standby keyspace {{ $labels.keyspace }} lacks the changes of more than a minute"
+          runbook: docs/monitoring.md#kvstandbybehind
       - alert: KvTransactionStuck
         expr: max by (cluster, shard) (kv_shard_oldest_lock_seconds * kv_shard_leader) > 60
         for: 1m
