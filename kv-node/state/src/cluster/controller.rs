@@ -3,4 +3,8 @@
 //! Not here: planning, and the controller's invariants ([`kv_node_planner::controller`]).
 
 pub mod run;
+mod round;
+mod observer;
 mod reports;
+mod tasks;
+mod executor;

@@ -20,12 +20,12 @@ use kv_proto::pb::raft::v1::replica_step_request::Step as WireStep;
 use kv_proto::pb::raft::v1::{AbsorbStep, CedeStep, FenceStep, ReportStep, ThawStep};
 use kv_raft::failpoint;
 
-use super::Controller;
+use super::Executor;
 
 const SNAPSHOT_PINNED: &str =
     "a snapshot is still pinned, perhaps by a finished export, backup or watch: try again later";
 
-impl Controller {
+impl Executor {
     /// Executes a step of a merge and returns the step that records the boundary. After an interruption, the next round
     /// finds the source frozen or a range epoch raised.
     pub(super) async fn merge(&self, records: &Records, step: &Merge) -> Option<Step> {
