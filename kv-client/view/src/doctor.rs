@@ -39,6 +39,7 @@ pub mod encrypted_values;
 mod few_replicas;
 mod jobs;
 mod leaders;
+mod balance;
 mod memory;
 mod nodes;
 mod old_versions;
@@ -301,6 +302,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(few_replicas::findings(&cluster));
         findings.extend(timestamps::findings(&cluster));
         findings.extend(leaders::finding_of(&cluster));
+        findings.extend(balance::findings(&cluster));
         findings.extend(actions::findings(&cluster));
         findings.extend(facts.full_tenants.iter().map(tenants::finding_of));
         findings.extend(facts.shards.iter().filter_map(|shard| tenants::shortened_retention(facts, shard)));

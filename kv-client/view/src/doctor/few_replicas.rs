@@ -1,7 +1,7 @@
 //! Doctor rule for keyspaces with a replication factor below three in a cluster that has the nodes for three replicas.
 //!
-//! The rule counts each shard's voters, because a keyspace's replication factor cannot change. It skips shards whose
-//! descriptor records that an operator chose fewer voters.
+//! The rule counts each shard's voters, because an operator may have added some by hand. It skips shards whose
+//! descriptor records that an operator chose their number.
 //!
 //! Not here: shards with fewer voters than their keyspace's replication factor (`shards`).
 
@@ -31,7 +31,8 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
 fn finding_of(cluster: &ClusterState<'_>, keyspace: &Keyspace, active: &[u64]) -> Option<Finding> {
     let shards = cluster.facts.shards.iter().filter_map(|listing| {
         let shard = listing.shard.as_ref().filter(|shard| shard.keyspace_id == keyspace.keyspace_id)?;
-        (!shard.fewer_voters && voter_nodes(listing).len() < VOTERS_MIN).then_some((shard.shard_id, listing))
+        (!shard.fewer_voters && shard.voters == 0 && voter_nodes(listing).len() < VOTERS_MIN)
+            .then_some((shard.shard_id, listing))
     });
     let mut shards: Vec<_> = shards.collect();
     shards.sort_by_key(|(id, _)| *id);
@@ -44,24 +45,14 @@ fn finding_of(cluster: &ClusterState<'_>, keyspace: &Keyspace, active: &[u64]) -
         human::shards(&ids),
         active.len()
     );
-    let current = voter_nodes(listing);
-    let mut wanted = Vec::new();
-    for node in current.iter().chain(&cluster.candidates(listing)).chain(active) {
-        if wanted.len() < VOTERS_MIN && !wanted.contains(node) {
-            wanted.push(*node);
-        }
-    }
+    let current: Vec<String> = voter_nodes(listing).iter().map(u64::to_string).collect();
     let each = if ids.len() == 1 { "" } else { "; for each of these shards" };
-    let command = |nodes: &[u64]| {
-        let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
-        format!("kvctl shard change-voters {first} --nodes {}", nodes.join(","))
-    };
     Some(
         finding(Severity::Warning, "few-replicas", format!("keyspace {name}"), what)
-            .help(format!("add replicas{each}"), command(&wanted))
+            .help("add replicas", format!("kvctl keyspace update {name} --replicas {VOTERS_MIN}"))
             .help(
                 format!("or confirm the current nodes, if this is intended{each}"),
-                command(&current) + " --force quorum",
+                format!("kvctl shard change-voters {first} --nodes {} --force quorum", current.join(",")),
             ),
     )
 }
@@ -85,7 +76,7 @@ mod tests {
         let (what, commands) = text(&facts, "few-replicas");
         assert!(what.contains("fewer than 3 replicas of shards 2 and 3"), "{what}");
         let expected =
-            ["kvctl shard change-voters 2 --nodes 3,1,2", "kvctl shard change-voters 2 --nodes 3 --force quorum"];
+            ["kvctl keyspace update default --replicas 3", "kvctl shard change-voters 2 --nodes 3 --force quorum"];
         assert_eq!(commands, expected);
 
         let mut small = facts.clone();

@@ -109,8 +109,25 @@ fn render(context: &PageContext, charts: Markup) -> PageResult {
     });
     let table = table(found).buttons(context.may(Verb::Operate), buttons).render(context, "No node matches.");
     Ok(
-        html! { (card(title, filter(context, "ID, address, zone or state"), table)) (charts) (card("Add a node", html! {}, join)) },
+        html! { (card(title, filter(context, "ID, address, zone or state"), table)) (balancing(summary)) (charts) (card("Add a node", html! {}, join)) },
     )
+}
+
+/// Renders the balancer's remaining work and the imbalances that it cannot correct, if there are any.
+fn balancing(summary: &Summary) -> Markup {
+    let balance = summary.facts.balance.as_ref();
+    let Some(balance) = balance.filter(|balance| balance.progress.is_some() || !balance.imbalances.is_empty()) else {
+        return html! {};
+    };
+    let content = html! { div.padded {
+        @if let Some(progress) = &balance.progress { p { "Remaining: " (kv_view::loads::remaining_work(progress)) "." } }
+        @if balance.paused { p.dim { "Balancing is paused." } }
+        @else if !balance.waiting.is_empty() { p.dim { "Balancing is waiting: " (balance.waiting) } }
+        @for imbalance in &balance.imbalances {
+            p { "Cannot be corrected: " (imbalance.description) ". " span.dim { "Reason: " (imbalance.reason) "." } }
+        }
+    } };
+    card("Balancing", html! {}, content)
 }
 
 fn one(row: &Row<'_>, charts: Markup, summary: &Summary, context: &PageContext) -> Markup {

@@ -5,7 +5,7 @@
 use clap::Subcommand;
 use kv_proto::pb::admin::v1::{BalanceStep, GetBalanceRequest, GetBalanceResponse, NodeLoad, SetBalanceRequest};
 use kv_view::human;
-use kv_view::loads::BalanceView;
+use kv_view::loads::{BalanceView, remaining_work};
 use serde_json::json;
 
 use crate::context::Context;
@@ -47,16 +47,17 @@ impl Context {
 }
 
 fn plan(found: &GetBalanceResponse, style: Style) -> String {
-    let mut text = format!(
-        "{}\n\n{}",
-        nodes(&found.nodes).render(style),
-        layout::wrap(&summary(found), style.width, 0).join("\n")
-    );
-    if !found.steps.is_empty() {
-        text.push_str("\n\n");
-        text.push_str(&steps(&found.steps).render(style));
+    let wrapped = |text: &str| layout::wrap(text, style.width, 0).join("\n");
+    let mut parts = vec![nodes(&found.nodes).render(style)];
+    for imbalance in &found.imbalances {
+        parts.push(wrapped(&format!("Cannot be corrected: {}. Reason: {}.", imbalance.description, imbalance.reason)));
     }
-    text
+    parts.extend(found.progress.as_ref().map(|progress| wrapped(&format!("Remaining: {}.", remaining_work(progress)))));
+    parts.push(wrapped(&summary(found)));
+    if !found.steps.is_empty() {
+        parts.push(steps(&found.steps).render(style));
+    }
+    parts.join("\n\n")
 }
 
 /// Summarizes the balancer's state in a sentence.
@@ -67,6 +68,10 @@ fn summary(found: &GetBalanceResponse) -> String {
         return format!("Balancing is paused until `kvctl balance resume`.{otherwise}");
     }
     match (found.waiting.trim_end_matches('.'), any) {
+        ("", false) if found.progress.is_some() => {
+            "The next steps start when the running ones have finished.".to_owned()
+        }
+        ("", false) if !found.imbalances.is_empty() => "No move or split would improve the balance.".to_owned(),
         ("", false) => "The load is balanced: there is nothing to do.".to_owned(),
         ("", true) => "Next steps:".to_owned(),
         (why, false) => format!("Balancing is waiting: {why}."),
@@ -102,6 +107,8 @@ fn steps(steps: &[BalanceStep]) -> Grid {
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::pb::admin::v1::{BalanceProgress, Imbalance};
+
     use super::*;
 
     fn found() -> GetBalanceResponse {
@@ -139,6 +146,20 @@ STEP  CHANGE
    1  hand the leadership of shard 4 from node 1 to node 2
     reason: node 1 uses 82 % of what it can take, node 2 21 %";
         assert_eq!(plan(&found(), Style { width: Some(80), colour: false }), expected);
+    }
+
+    #[test]
+    fn a_cluster_with_remaining_work_or_a_lasting_imbalance_is_not_called_balanced() {
+        let shown = |found: GetBalanceResponse| plan(&found, Style { width: Some(200), colour: false });
+        let progress =
+            Some(BalanceProgress { replica_moves: 4, running_moves: 4, bytes: 1 << 30, ..Default::default() });
+        let moving = shown(GetBalanceResponse { progress, ..Default::default() });
+        assert!(moving.contains("Remaining: 4 replica moves (4 running, 1.0 GiB to copy), with an"), "{moving}");
+        let imbalance =
+            Imbalance { description: "node 1 is busy".into(), reason: "a hot key".into(), ..Default::default() };
+        let uneven = shown(GetBalanceResponse { imbalances: vec![imbalance], ..Default::default() });
+        assert!(uneven.contains("Cannot be corrected: node 1 is busy. Reason: a hot key."), "{uneven}");
+        assert!(!moving.contains("is balanced") && !uneven.contains("is balanced"));
     }
 
     #[test]
