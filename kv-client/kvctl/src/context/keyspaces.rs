@@ -40,7 +40,10 @@ impl Context {
     pub(crate) async fn await_erased(&self, deleted: &Keyspace) {
         let is_same = |other: &Keyspace| other.name == deleted.name && other.keyspace_id == deleted.keyspace_id;
         let is_it = |listing: &KeyspaceListing| listing.keyspace.as_ref().is_some_and(is_same);
-        while self.keyspaces().await.is_ok_and(|keyspaces| keyspaces.iter().any(is_it)) {
+        let may_remain = |listed: Result<Vec<KeyspaceListing>, Failure>| {
+            listed.map_or_else(|failure| failure.exit == Exit::Unavailable, |keyspaces| keyspaces.iter().any(is_it))
+        };
+        while may_remain(self.keyspaces().await) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -421,6 +421,11 @@ impl AdminService for AdminApi {
         &self,
         request: Request<ListActionsRequest>,
     ) -> Result<Response<ListActionsResponse>, Status> {
+        // Callers poll this list until an action ends, which the outdated catalog of a sick node would never show.
+        if self.shared.host.context().transport().fitness(self.shared.node()).is_out_of_service() {
+            let why = "this node is sick, and its list of actions may be outdated: ask another node";
+            return Err(kv_node_base::refusals::not_ready(why, RETRY_DELAY).into());
+        }
         let only_running = request.get_ref().running;
         let view = self.shared.view.load();
         let actions = view.catalog().actions.iter().filter(|action| !only_running || runs(action)).cloned().collect();

@@ -38,7 +38,7 @@ pub(crate) enum ActionCommand {
         #[arg(long)]
         running: bool,
     },
-    /// Cancel an action before its next step
+    /// Cancel an action before its next step; the learner of a cancelled move is removed
     Cancel {
         /// Action ID, from `action list`
         action: u64,
@@ -140,7 +140,7 @@ impl Context {
             progress.set(share(&action).into(), format!("{}: {}", title(&action), action.progress));
             tokio::time::sleep(POLL_INTERVAL).await;
             match self.actions(false).await {
-                Ok(listed) => refresh(&mut action, &listed),
+                Ok(listed) => refresh(&mut action, &listed)?,
                 Err(failure) if failure.exit == Exit::Unavailable => {
                     progress.set(0, "waiting for the cluster to respond")
                 }
@@ -152,14 +152,17 @@ impl Context {
     }
 }
 
-/// Updates an action from a node's list. The catalog drops the oldest ended actions first, so a list without any later
-/// action comes from a node that does not know this one yet.
-fn refresh(action: &mut Action, listed: &[Action]) {
+/// Updates an action from a node's list. A list without any later action comes from a node that does not know this one
+/// yet. Otherwise an unlisted action has ended and was forgotten, and it may have failed.
+fn refresh(action: &mut Action, listed: &[Action]) -> Result<(), Failure> {
     if let Some(newer) = listed.iter().find(|other| other.action_id == action.action_id) {
         action.clone_from(newer);
     } else if listed.iter().any(|other| other.action_id > action.action_id) {
-        action.state = ActionState::Done.into();
+        let why = format!("{} has ended, but the cluster no longer records its outcome", title(action));
+        let advice = format!("kvctl shard describe {} shows the shard's current state", action.shard_id);
+        return Err(Failure::no("OUTCOME_UNKNOWN", why).ending(Exit::Unknown).advise(advice));
     }
+    Ok(())
 }
 
 fn interrupted(id: u64) -> Failure {
@@ -333,12 +336,12 @@ ACTION  KIND          SHARD  NODES  STATE      %  AGE
     }
 
     #[test]
-    fn an_unlisted_action_is_done_only_if_a_later_one_is_listed() {
+    fn an_unlisted_action_has_an_unknown_outcome_once_a_later_one_is_listed() {
         let mut awaited = action(8, ActionState::Running);
-        refresh(&mut awaited, &[action(7, ActionState::Done)]);
+        assert!(refresh(&mut awaited, &[action(7, ActionState::Done)]).is_ok());
         assert_eq!(awaited.state(), ActionState::Running);
-        refresh(&mut awaited, &[action(9, ActionState::Failed)]);
-        assert_eq!(awaited.state(), ActionState::Done);
+        let forgotten = refresh(&mut awaited, &[action(9, ActionState::Done)]);
+        assert_eq!(forgotten.unwrap_err().exit, Exit::Unknown);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use kv_proto::pb::admin::v1::NodeListing;
+use kv_proto::pb::admin::v1::{NodeListing, NodeStatus};
 use kv_view::human;
 use tokio::time::{Instant, sleep};
 
@@ -14,7 +14,20 @@ use crate::io::exit::Failure;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The longest wait for a node to follow a change that is already made, whatever `--timeout` allows.
+const FOLLOW_TIMEOUT_MAX: Duration = Duration::from_secs(10);
+
+/// Returns whether a node can follow the catalog, which it cannot with a hung disk or cut links.
+pub(super) fn follows_catalog(status: &NodeStatus) -> bool {
+    status.unfitness.is_none_or(|unfitness| !unfitness.cause().is_out_of_service())
+}
+
 impl Context {
+    /// Returns the deadline of a wait for the nodes to follow a change.
+    pub(super) fn follow_deadline(&self) -> Instant {
+        Instant::now() + self.global.timeout.min(FOLLOW_TIMEOUT_MAX)
+    }
+
     /// Waits until the reachable nodes know a change that the controller has made, because the next command may go to
     /// any of them. The change stands either way, so a timeout or an error only causes a note.
     pub(super) async fn await_catalog(&self) {
@@ -25,15 +38,16 @@ impl Context {
         }
     }
 
-    /// Returns the reachable nodes that have not caught up with the catalog within the timeout.
+    /// Returns the reachable nodes that have not caught up with the catalog in time. Waits for no sick node.
     async fn lagging_nodes(&self) -> Result<Vec<u64>, Failure> {
-        let until = Instant::now() + self.global.timeout;
+        let until = self.follow_deadline();
         let version = self.catalog().await?.version;
         let lags = |node: &&NodeListing| node.status.as_ref().is_some_and(|status| status.catalog_version < version);
         loop {
-            let nodes: Vec<u64> = self.members().await?.iter().filter(lags).map(id).collect();
-            if nodes.is_empty() || Instant::now() + POLL_INTERVAL > until {
-                return Ok(nodes);
+            let members = self.members().await?;
+            let is_awaited = members.iter().filter(lags).any(|node| node.status.as_ref().is_some_and(follows_catalog));
+            if !is_awaited || Instant::now() + POLL_INTERVAL > until {
+                return Ok(members.iter().filter(lags).map(id).collect());
             }
             sleep(POLL_INTERVAL).await;
         }

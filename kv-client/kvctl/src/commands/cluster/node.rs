@@ -17,6 +17,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::commands::cluster::action::WaitArgs;
+use crate::commands::cluster::catalog::follows_catalog;
 use crate::commands::cluster::dry_run::DryRun;
 use crate::commands::cluster::node_view;
 use crate::context::Context;
@@ -199,16 +200,16 @@ impl Context {
         self.show_node(drained, &format!("node {node} is drained: {state}"))
     }
 
-    /// Waits until the node reports no replicas, is unreachable, or the timeout expires. A node applies the last
+    /// Waits until the node reports no replicas, is unreachable or sick, or the wait times out. A node applies the last
     /// removal shortly after the catalog does.
     /// Returns whether the node has confirmed that.
     async fn wait_until_empty(&self, node: u64) -> Result<bool, Failure> {
-        let until = Instant::now() + self.global.timeout;
+        let until = self.follow_deadline();
         loop {
             let nodes = self.nodes().await?;
             let status = nodes.iter().find(|listing| id(listing) == node).and_then(|listing| listing.status.as_ref());
             let Some(status) = status else { return Ok(false) };
-            if status.replicas.is_empty() || Instant::now() + POLL_INTERVAL > until {
+            if status.replicas.is_empty() || !follows_catalog(status) || Instant::now() + POLL_INTERVAL > until {
                 return Ok(status.replicas.is_empty());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
