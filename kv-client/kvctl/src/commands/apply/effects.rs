@@ -2,6 +2,8 @@
 //!
 //! Not here: the effects of a keyspace's settings, which `keyspace update` reports too (`cluster::keyspace::effects`).
 
+use kv_proto::pb::admin::v1::Keyspace;
+
 use super::change::{Action, Change};
 use super::requests;
 use super::schema::Kind;
@@ -15,7 +17,13 @@ pub(super) fn losses(change: &Change, state: &ClusterState) -> Vec<String> {
         (Kind::Keyspace, Action::Delete) => vec!["all its keys, with their old versions".to_owned()],
         (Kind::Keyspace, Action::Update) => {
             let current = |field| change.before.number(field).unwrap_or(0);
-            update_losses(current("retention"), current("max_age"), &requests::update_keyspace(change))
+            let current = Keyspace {
+                retention_seconds: current("retention"),
+                max_age_seconds: current("max_age"),
+                replicas: requests::replicas(&change.before).unwrap_or(0),
+                ..Keyspace::default()
+            };
+            update_losses(&current, &requests::update_keyspace(change))
         }
         (Kind::User, Action::Delete) => vec!["the user's password and API keys".to_owned()],
         (Kind::Schedule, Action::Create | Action::Update) => {
@@ -39,7 +47,9 @@ pub(super) fn notes(change: &Change, state: &ClusterState) -> Vec<String> {
         }
         (Kind::Keyspace, Action::Create | Action::Update) => {
             let zones: Vec<String> = change.changed.names("leader_zones").into_iter().collect();
-            empty_zones(&zones, &state.nodes).into_iter().collect()
+            let replicas = (change.action == Action::Update && change.changed.has("replicas"))
+                .then(|| "its replicas change in the background; kvctl action list shows the progress".to_owned());
+            empty_zones(&zones, &state.nodes).into_iter().chain(replicas).collect()
         }
         (Kind::Schedule, Action::Delete) => vec!["its backups stay in the target".to_owned()],
         (Kind::Schedule, Action::Create | Action::Update) => schedule_notes(&change.after(), state),

@@ -11,7 +11,7 @@ use super::change::{Action, Change};
 use super::manifest::Manifest;
 use super::requests;
 use super::schema::Kind;
-use crate::commands::cluster::keyspace::identity;
+use crate::commands::cluster::keyspace::{identity, replicas};
 use crate::context::Context;
 use crate::io::exit::Failure;
 
@@ -70,7 +70,9 @@ impl Context {
                 }
                 if change.action == Action::Update || requests::needs_update(change) {
                     let request = requests::update_keyspace(change).bound_to(seen);
-                    self.write(doing, admin.update_keyspace(request)).await?;
+                    let voters = request.replicas;
+                    let updated = self.write(doing, admin.update_keyspace(request)).await?;
+                    replicas::check_applied(voters, updated.keyspace.as_ref())?;
                 }
                 Vec::new()
             }

@@ -36,7 +36,7 @@ pub(super) fn create_keyspace(change: &Change) -> CreateKeyspaceRequest {
             KeyspaceKind::Hash
         }
         .into(),
-        replicas: fields.text("replicas").and_then(|count| count.parse().ok()).unwrap_or(0),
+        replicas: replicas(fields).unwrap_or(0),
         retention_seconds: fields.number("retention").unwrap_or(0),
         shards: fields.number("shards").map_or(0, |count| u32::try_from(count).unwrap_or(u32::MAX)),
         split_keys: fields.names("split_keys").into_iter().map(Into::into).collect(),
@@ -74,8 +74,13 @@ pub(super) fn update_keyspace(change: &Change) -> UpdateKeyspaceRequest {
         leader_zones: fields.has("leader_zones").then_some(LeaderZones { zones }),
         retention_seconds: fields.number("retention"),
         fast_failover: fast_failover(fields),
+        replicas: replicas(fields).filter(|_| change.action == Action::Update),
         ..UpdateKeyspaceRequest::default()
     }
+}
+
+pub(super) fn replicas(fields: &Fields) -> Option<u32> {
+    fields.text("replicas")?.parse().ok()
 }
 
 fn fast_failover(fields: &Fields) -> Option<bool> {

@@ -95,7 +95,7 @@ impl Kind {
             Self::Keyspace => &[
                 ("kind", Choice(&["hash", "range"]), Fixed),
                 ("etcd", Flag, Fixed),
-                ("replicas", Choice(&["1", "3", "5", "7"]), Fixed),
+                ("replicas", Choice(&["1", "3", "5", "7"]), Mutable),
                 ("tenant", Text, Fixed),
                 ("shards", Count, Initial),
                 ("split_keys", Names, Initial),

@@ -15,7 +15,7 @@ use super::requests;
 use super::schema::{Kind, ObjectId};
 use super::state::ClusterState;
 use super::value::Value;
-use crate::commands::cluster::keyspace::failover;
+use crate::commands::cluster::keyspace::{failover, replicas};
 use crate::commands::security::user::{ETCD_KEYSPACES, RATE_LIMITS};
 use crate::io::exit::{Explain as _, Failure, upgrade_needed};
 
@@ -69,7 +69,15 @@ pub(super) async fn rehearse(
                 }
                 created.err()
             }
-            (Kind::Keyspace, Action::Update) => dry_run.update_keyspace(requests::update_keyspace(change)).await.err(),
+            (Kind::Keyspace, Action::Update) => {
+                let request = requests::update_keyspace(change);
+                let voters = request.replicas;
+                let updated = dry_run.update_keyspace(request).await;
+                if updated.as_ref().is_ok_and(|updated| replicas::is_ignored(voters, updated.keyspace.as_ref())) {
+                    problems.push(manifest.problem(&change.id, "replicas", replicas::UNSUPPORTED));
+                }
+                updated.err()
+            }
             (Kind::Schedule, Action::Create | Action::Update) => {
                 let schedule = Some(BackupSchedule { keyspaces: Vec::new(), ..requests::schedule(change, now_ms()) });
                 let error = dry_run.create_backup_schedule(CreateBackupScheduleRequest { schedule }).await.err();

@@ -7,6 +7,7 @@ pub(crate) mod effects;
 mod etcd_store;
 pub(crate) mod failover;
 pub(crate) mod identity;
+pub(crate) mod replicas;
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -27,6 +28,7 @@ use kv_view::keyspaces::{KeyspaceView, shown_fast_failover, shown_kind, shown_st
 use serde_json::{Map, json};
 
 use self::failover::FastFailoverArg;
+use crate::commands::cluster::action::WaitArgs;
 use crate::context::Context;
 use crate::io::duration;
 use crate::io::exit::{Exit, Failure, upgrade_needed};
@@ -56,6 +58,9 @@ pub(crate) enum KeyspaceCommand {
         /// Do not prompt for confirmation of a change that discards data
         #[arg(long, short)]
         yes: bool,
+        /// With --replicas: return before all shards have them
+        #[arg(long)]
+        no_wait: bool,
     },
     /// Delete a keyspace with all its data
     #[command(visible_alias = "rm")]
@@ -72,6 +77,9 @@ pub(crate) enum KeyspaceCommand {
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct KeyspaceChanges {
+    /// Voters per shard: 1, 3, 5 or 7; the keyspace keeps serving while they are added or removed
+    #[arg(long, value_name = "N")]
+    replicas: Option<u32>,
     /// Which key accesses go to the audit log: writes, all or off
     #[arg(long, value_name = "LEVEL", hide_possible_values = true)]
     audit: Option<AuditLevelArg>,
@@ -121,6 +129,7 @@ impl KeyspaceChanges {
             leader_zones: self.leader_zones.as_ref().map(zones),
             retention_seconds: self.retention.map(|retention| retention.as_secs()),
             fast_failover: self.fast_failover.map(FastFailoverArg::is_on),
+            replicas: self.replicas,
             detach_tenant: self.detach_tenant.then_some(true),
             ..UpdateKeyspaceRequest::default()
         }
@@ -221,7 +230,9 @@ impl Context {
             }
             KeyspaceCommand::Describe { name } => self.describe_keyspace(name).await,
             KeyspaceCommand::Create(args) => self.create_keyspace(args).await,
-            KeyspaceCommand::Update { name, changes, yes } => self.update_keyspace(changes.request(name), *yes).await,
+            KeyspaceCommand::Update { name, changes, yes, no_wait } => {
+                self.update_keyspace(changes.request(name), *yes, WaitArgs { no_wait: *no_wait }).await
+            }
             KeyspaceCommand::Delete { name, yes } => self.delete_keyspace(name, *yes).await,
         }
     }
@@ -243,7 +254,12 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    async fn update_keyspace(&self, request: UpdateKeyspaceRequest, yes: bool) -> Result<Exit, Failure> {
+    async fn update_keyspace(
+        &self,
+        request: UpdateKeyspaceRequest,
+        yes: bool,
+        waiting: WaitArgs,
+    ) -> Result<Exit, Failure> {
         let name = values::show(request.name.as_bytes());
         let fast_failover = request.fast_failover;
         self.check_failover_level(fast_failover).await?;
@@ -254,6 +270,7 @@ impl Context {
         self.confirm_losses(&warnings, yes).await?;
         let zones = request.leader_zones.clone().unwrap_or_default().zones;
         let detaches_tenant = request.detach_tenant();
+        let voters = request.replicas;
         let changed = self.write(&format!("change keyspace {name}"), self.admin().update_keyspace(request)).await?;
         if detaches_tenant && changed.keyspace.as_ref().is_some_and(|keyspace| keyspace.tenant_id != 0) {
             let why = format!("keyspace {name} keeps its tenant, because a node's build lacks --detach-tenant");
@@ -262,6 +279,7 @@ impl Context {
         failover::check_applied(fast_failover, changed.keyspace.as_ref())?;
         self.note_blocked_database(changed.keyspace.as_ref());
         self.note_empty_zones(&zones).await;
+        self.follow_replicas(voters, changed.keyspace.as_ref(), waiting).await?;
         let listing = KeyspaceListing { keyspace: changed.keyspace, shards: 0 };
         let json = json!({ "keyspace": KeyspaceView::of(&listing), "discards": losses });
         self.output.show(json, |_| format!("keyspace {name} is changed"))?;
@@ -270,7 +288,7 @@ impl Context {
 
     /// Returns the data that an update discards. Returns nothing for an update that the cluster is going to refuse.
     async fn update_losses(&self, request: &UpdateKeyspaceRequest) -> Result<Vec<String>, Failure> {
-        if request.retention_seconds.is_none() && request.max_age_seconds.is_none() {
+        if request.retention_seconds.is_none() && request.max_age_seconds.is_none() && request.replicas.is_none() {
             return Ok(Vec::new());
         }
         let listings = match self.keyspaces().await {
@@ -290,7 +308,7 @@ impl Context {
         if breaks_etcd || (blocks_redis(&updated) && !blocks_redis(&current)) {
             return Ok(Vec::new());
         }
-        Ok(effects::update_losses(current.retention_seconds, current.max_age_seconds, request))
+        Ok(effects::update_losses(&current, request))
     }
 
     /// Warns about changes of settings that discard data, and prompts in a terminal. A script is not stopped, because

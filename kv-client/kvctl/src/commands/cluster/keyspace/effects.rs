@@ -3,17 +3,14 @@
 
 use std::time::Duration;
 
-use kv_proto::pb::admin::v1::{Node, NodeState, UpdateKeyspaceRequest};
+use kv_proto::pb::admin::v1::{Keyspace, Node, NodeState, UpdateKeyspaceRequest};
 use kv_view::human;
 
 use crate::io::values;
 
 /// Returns the data that an update discards, given the keyspace's current settings. Each item can follow "discards".
-pub(crate) fn update_losses(
-    retention_seconds: u64,
-    max_age_seconds: u64,
-    update: &UpdateKeyspaceRequest,
-) -> Vec<String> {
+pub(crate) fn update_losses(current: &Keyspace, update: &UpdateKeyspaceRequest) -> Vec<String> {
+    let Keyspace { retention_seconds, max_age_seconds, replicas, .. } = *current;
     let shown = |seconds| human::duration(Duration::from_secs(seconds));
     let history = update.retention_seconds.filter(|after| *after < retention_seconds).map(|after| {
         let versions = match after {
@@ -26,7 +23,15 @@ pub(crate) fn update_losses(
     let keys = update.max_age_seconds.filter(|after| is_lower_limit(max_age_seconds, *after)).map(|after| {
         format!("every key written from now on, at most {} after its write; keys cannot have a lease", shown(after))
     });
-    history.into_iter().chain(keys).collect()
+    // The cluster refuses an even number.
+    let copies = update.replicas.filter(|after| *after < replicas && after % 2 == 1).map(|after| {
+        let effect = match after / 2 {
+            0 => "one lost disk then loses its data".to_owned(),
+            failures => format!("a shard then survives the loss of {}", human::count(failures as usize, "node")),
+        };
+        format!("{} of the {replicas} replicas of each shard; {effect}", replicas - after)
+    });
+    history.into_iter().chain(keys).chain(copies).collect()
 }
 
 /// Returns whether a limit is new or lower than before. 0 means no limit.
