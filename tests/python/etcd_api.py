@@ -31,8 +31,7 @@ CHANNEL_OPTIONS = [
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
 
 
-def compile_schema() -> list[Message]:
-    names = [f"etcd/{name}.proto" for name in ("mvcc", "rpc", "lock", "election")]
+def compile_schema(names: list[str]) -> list[Message]:
     pool = descriptor_pool.DescriptorPool()
     with tempfile.TemporaryDirectory() as directory:
         output = Path(directory, "descriptors")
@@ -43,7 +42,7 @@ def compile_schema() -> list[Message]:
     return [pool.FindFileByName(name) for name in names]
 
 
-SCHEMA = compile_schema()
+SCHEMA = compile_schema([f"etcd/{name}.proto" for name in ("mvcc", "rpc", "lock", "election")])
 METHODS = {one.name: one for file in SCHEMA for service in file.services_by_name.values() for one in service.methods}
 MESSAGES = [message for file in SCHEMA for message in file.message_types_by_name.values()]
 pb = SimpleNamespace(**{message.name: message_factory.GetMessageClass(message) for message in MESSAGES})
