@@ -16,6 +16,16 @@ const SYNCS_AWAITED: u32 = 4;
 /// The longest sync time that timeouts follow. It bounds the wait for a disk that hangs.
 pub(crate) const SYNC_TIME_MAX: Duration = Duration::from_secs(10);
 
+/// A sync counts as hung after this time, or after this many election timeouts if that is longer.
+const HUNG_SYNC_MIN: Duration = Duration::from_secs(3);
+const HUNG_SYNC_TIMEOUTS: u32 = 6;
+
+/// The longest pause between two attempts to open a link.
+pub(crate) const RECONNECT_MAX: Duration = Duration::from_millis(500);
+
+/// The round trips that reopening a link takes: TCP, TLS, the handshake, and one as a margin.
+pub(crate) const RECONNECT_ROUND_TRIPS: u32 = 4;
+
 /// Returns the time to allow for one durable write on a node whose log takes `sync_time` to sync.
 pub(crate) fn sync_allowance(sync_time: Duration) -> Duration {
     sync_time.min(SYNC_TIME_MAX) * SYNCS_AWAITED
@@ -119,6 +129,17 @@ impl Timing {
     /// Returns how long an append replaces a shard's heartbeats. An idle follower thus gets every second heartbeat.
     pub(crate) fn heartbeat_gap(&self) -> Duration {
         self.heartbeat * 3 / 2
+    }
+
+    /// Returns the time after which a sync counts as hung.
+    pub(crate) fn hung_sync(&self) -> Duration {
+        HUNG_SYNC_MIN.max(self.election_max * HUNG_SYNC_TIMEOUTS)
+    }
+
+    /// Returns how long one link with a peer may be silent while the other works. A link that can reconnect has done so by
+    /// then.
+    pub(crate) fn one_way_timeout(&self, round_trip: Duration) -> Duration {
+        self.election_max + RECONNECT_MAX + round_trip * RECONNECT_ROUND_TRIPS
     }
 
     /// Returns the time without messages after which a peer counts as unreachable.

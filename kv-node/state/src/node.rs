@@ -27,6 +27,7 @@ pub mod spans;
 pub mod start;
 mod enter;
 mod restored;
+mod fitness;
 mod free_memory;
 mod peer_directory;
 mod redundancy;

@@ -212,6 +212,12 @@ impl Disk {
         acknowledged.sync().map_err(failed(acknowledged.path()))
     }
 
+    /// Rewrites and syncs the `ACKNOWLEDGED` file, which exercises the disk without using any space.
+    pub(super) fn probe(&mut self) -> Result<(), String> {
+        self.note()?;
+        self.sync_note()
+    }
+
     fn note(&mut self) -> Result<(), String> {
         let position = self.position();
         let Some(acknowledged) = &mut self.acknowledged else { return Ok(()) };

@@ -58,4 +58,4 @@ pub use engine::{LogEngine, LogOptions, LogWait};
 pub use error::{LOG_ENGINE_FAILED, LogError, OpenError};
 pub use metrics::LogMetrics;
 pub use store::{LogReader, LogStore, READ_BYTES_MAX};
-pub(crate) use sync_time::SyncTime;
+pub(crate) use sync_time::{SyncSample, SyncTime};

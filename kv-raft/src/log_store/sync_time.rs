@@ -2,7 +2,8 @@
 //! disk slows a shard down without costing it its leader.
 //!
 //! Invariants: the estimate is the duration of the last sync, or of the one in progress if that is longer. It thus
-//! rises during a stall, stays while the log is idle, and falls with the next fast sync.
+//! rises during a stall, stays while the log is idle, and falls with the next fast sync. An idle log syncs once a second
+//! while probing is on.
 //!
 //! Not here: the histogram of sync times (`metrics`); the timeouts (`crate::timing`).
 
@@ -27,10 +28,25 @@ struct Measured {
     began: Option<Instant>,
     /// The durations of the last syncs, oldest first.
     recent: [Duration; RECENT_SYNCS],
+    is_probing: bool,
 }
 
-/// A sync in progress. Dropping it records its duration.
-pub(super) struct TimedSync<'a>(&'a SyncTime);
+/// The measurements at one instant.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SyncSample {
+    /// The age of the sync in progress, or zero.
+    pub(crate) in_progress: Duration,
+    /// As [`SyncTime::get`].
+    pub(crate) estimate: Duration,
+    /// The median of the last completed syncs.
+    pub(crate) median: Duration,
+}
+
+/// A sync in progress, which ends when it is dropped.
+pub(super) struct TimedSync<'a> {
+    sync_time: &'a SyncTime,
+    is_recorded: bool,
+}
 
 impl SyncTime {
     /// Returns the estimate.
@@ -43,16 +59,41 @@ impl SyncTime {
         self.0.lock().typical(Instant::now())
     }
 
+    pub(crate) fn sample(&self) -> SyncSample {
+        let (measured, now) = (self.0.lock(), Instant::now());
+        SyncSample { in_progress: measured.in_progress(now), estimate: measured.at(now), median: measured.median() }
+    }
+
+    /// Sets whether the log syncs while it is idle, to keep the measurements current.
+    pub(crate) fn set_probing(&self, is_probing: bool) {
+        self.0.lock().is_probing = is_probing;
+    }
+
+    pub(super) fn is_probing(&self) -> bool {
+        self.0.lock().is_probing
+    }
+
     /// Starts timing a sync. Only the log writer calls it.
     pub(super) fn begin(&self) -> TimedSync<'_> {
         self.0.lock().began = Some(Instant::now());
-        TimedSync(self)
+        TimedSync { sync_time: self, is_recorded: true }
+    }
+
+    /// Starts a call that may have nothing to sync. It counts only while it is in progress.
+    pub(super) fn begin_unrecorded(&self) -> TimedSync<'_> {
+        self.0.lock().began = Some(Instant::now());
+        TimedSync { sync_time: self, is_recorded: false }
     }
 }
 
 impl Drop for TimedSync<'_> {
     fn drop(&mut self) {
-        self.0.0.lock().finish(Instant::now());
+        let mut measured = self.sync_time.0.lock();
+        if self.is_recorded {
+            measured.finish(Instant::now());
+        } else {
+            measured.began = None;
+        }
     }
 }
 
@@ -65,11 +106,14 @@ impl Measured {
         self.last.max(self.in_progress(now))
     }
 
-    fn typical(&self, now: Instant) -> Duration {
+    fn median(&self) -> Duration {
         let mut sorted = self.recent;
-        let (_, median, _) = sorted.select_nth_unstable(RECENT_SYNCS / 2);
+        *sorted.select_nth_unstable(RECENT_SYNCS / 2).1
+    }
+
+    fn typical(&self, now: Instant) -> Duration {
         let in_progress = self.in_progress(now);
-        if in_progress >= HANGING_SYNC { in_progress.max(*median) } else { *median }
+        if in_progress >= HANGING_SYNC { in_progress.max(self.median()) } else { self.median() }
     }
 
     fn finish(&mut self, now: Instant) {

@@ -120,6 +120,10 @@ impl Writer {
                     drop(timed);
                     self.answer_all(changes, &result);
                 }
+                WriterTask::Idle if shared.sync_time.is_probing() => {
+                    let _timed = shared.sync_time.begin();
+                    self.probe();
+                }
                 WriterTask::Idle => self.sync_note(),
                 WriterTask::Closed => break,
             }
@@ -144,6 +148,12 @@ impl Writer {
                     drop(timed);
                     self.answer_all(changes, &result);
                 }
+                WriterTask::Idle if shared.sync_time.is_probing() => {
+                    let _timed = shared.sync_time.begin();
+                    disk(Disk::BeforeWrite).await;
+                    self.probe();
+                    disk(Disk::BeforeAnswer).await;
+                }
                 WriterTask::Idle => self.sync_note(),
                 WriterTask::Closed => break,
             }
@@ -151,7 +161,14 @@ impl Writer {
         self.sync_note();
     }
 
+    fn probe(&self) {
+        // A failure has poisoned the engine.
+        let _ = with_disk(&self.shared, &self.disk, Disk::probe);
+    }
+
     fn sync_note(&mut self) {
+        // Batches wait behind this sync if it hangs.
+        let _timed = self.shared.sync_time.begin_unrecorded();
         if let Err(failure) = self.disk.lock().sync_note() {
             self.shared.poison(&failure);
         }

@@ -167,6 +167,12 @@ impl Callers {
         self.first_deadline = self.callers.iter().flatten().filter_map(|caller| caller.deadline).min();
     }
 
+    /// Fails all callers before their entry completes.
+    pub(super) fn fail_all(&mut self, error: &ProposeError) {
+        self.callers.iter_mut().filter_map(Option::take).for_each(|caller| caller.answer(Err(error.clone())));
+        self.first_deadline = None;
+    }
+
     /// Removes and returns the callers from position `first` on, with `None` for those that have timed out.
     pub(super) fn split_off(&mut self, first: usize) -> Vec<Option<Caller>> {
         self.callers.split_off(first)

@@ -182,6 +182,7 @@ impl RaftContext {
         shared.tasks.spawn_boxed(maintenance::expire(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(purge::run(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(maintenance::follow_nodes(Arc::clone(&shared)));
+        shared.tasks.spawn_boxed(maintenance::follow_fitness(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(maintenance::follow_suspects(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(pacing::admit(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(pacing::measure(Arc::clone(&shared)));

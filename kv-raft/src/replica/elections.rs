@@ -1,8 +1,8 @@
 //! Decides whether this replica campaigns in Raft elections, and whether it lets another replica start one.
 //!
-//! A replica that is unfit to lead (clock skew, full disk) does not campaign. However, a replica with a full disk may
-//! be the only live one with every acknowledged entry. After a long time without a leader it campaigns anyway, catches
-//! the others up and transfers leadership to a replica with free space.
+//! A replica that is unfit to lead (clock skew, full or hung disk, one-way links) does not campaign. However, it may be the
+//! only live one with every acknowledged entry. Unless its clock is the reason, it campaigns after a long time without a
+//! leader, catches the others up and gives up its leadership.
 //!
 //! An election takes four syncs in sequence: the candidate's vote, the voter's, and then each one's record of the
 //! result. openraft's timeouts are fixed, so on slow disks every election would be interrupted by the next. A replica
@@ -69,7 +69,8 @@ impl Replica {
     pub(super) fn set_elections(&self) {
         let _alone = self.candidacy.switching.lock();
         let is_delayed = self.candidacy.delayed_until.load(Ordering::Acquire) != 0;
-        let enabled = !self.is_hibernated() && !is_delayed && (self.leads_if_elected() || self.is_last_resort());
+        let is_eligible = || (self.leads_if_elected() && !self.would_resign()) || self.is_last_resort();
+        let enabled = !self.is_hibernated() && !is_delayed && is_eligible();
         let config = self.raft.runtime_config();
         // Setting it wakes the Raft core.
         if config.is_elect_enabled() != enabled {
@@ -160,18 +161,19 @@ impl Replica {
         self.is_leader() || self.leader_silence() < self.context.timing.election_max * 2
     }
 
-    /// Returns whether the shard has had no leader for so long that a replica with a full disk must campaign.
+    /// Returns whether the shard has had no leader for so long that an unfit replica must campaign.
     fn is_last_resort(&self) -> bool {
         let since = self.candidacy.leaderless.load(Ordering::Acquire);
         let max_wait = millis(self.context.timing.election_max * LEADERLESS_TIMEOUTS);
         since != 0 && self.context.now_ms().saturating_sub(since) >= max_wait && !self.is_quarantined()
     }
 
-    /// Tracks how long a replica with a full disk has had no leader. Called periodically.
+    /// Tracks how long a replica that may be the last resort has had no leader. Called periodically.
     pub(super) fn consider_standing(&self) {
         let transport = &self.context.transport;
         let leaderless = &self.candidacy.leaderless;
-        if transport.has_room(transport.node()) || self.is_hibernated() || self.is_led() {
+        let is_unfit = !transport.has_room(transport.node()) || (self.may_lead() && self.would_resign());
+        if !is_unfit || self.is_hibernated() || self.is_led() {
             leaderless.store(0, Ordering::Release);
         } else if leaderless.load(Ordering::Acquire) == 0 {
             leaderless.store(self.context.now_ms().max(1), Ordering::Release);

@@ -145,7 +145,9 @@ impl Replica {
     /// A replica with a very slow disk leaves the election to the others, or to the timers.
     fn is_fit_for_early_election(&self) -> bool {
         let transport = &self.context.transport;
-        self.leads_if_elected() && transport.sync_time(transport.node()) < Some(self.context.timing.election_min)
+        self.leads_if_elected()
+            && !self.would_resign()
+            && transport.sync_time(transport.node()) < Some(self.context.timing.election_min)
     }
 
     /// Starts an election. Neither call affects a later leader, and both fail only if the replica is stopping.

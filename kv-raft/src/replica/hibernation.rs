@@ -5,8 +5,8 @@
 //! applied the same last entry. If all agree, the leader hibernates too. Otherwise its next heartbeat wakes them.
 //! Replicas on unreachable nodes are skipped if the others form a majority.
 //!
-//! Heartbeats between nodes then replace the shard's own. If the leader's node fails or restarts, the followers wake
-//! and hold an election. If a follower's node returns or restarts, the leader wakes.
+//! Heartbeats between nodes then replace the shard's own. If the leader's node fails, restarts or becomes unable to lead,
+//! the followers wake and hold an election. If a follower's node returns or restarts, the leader wakes.
 //!
 //! A hibernated shard serves linearizable reads, because their confirmation needs no heartbeats (see `confirm`).
 //!
@@ -271,20 +271,31 @@ impl Replica {
         let incarnation = self.context.transport.watch_alive().borrow().get(&leader_node).copied();
         let agreed = same
             && !self.is_leader()
+            && self.can_lead_from(leader_node)
             && incarnation.is_some_and(|incarnation| {
                 self.sleep(HibernatedRole::Follows { leader_node, incarnation }, used_before)
             });
+        // A change of fitness before this point did not wake the replica.
+        if !self.can_lead_from(leader_node) {
+            self.wake();
+        }
         Ok(transport::encode_agreement(agreed))
     }
 
-    /// Returns whether the replica is hibernated and its leader's process is alive.
+    fn can_lead_from(&self, node: NodeId) -> bool {
+        !self.context.transport.fitness(node).prevents_leading()
+    }
+
+    /// Returns whether the replica is hibernated and its leader's process is alive and able to lead.
     pub(super) fn sleeps_under_living_leader(&self) -> bool {
         match &*self.sleep.asleep.lock() {
             None => false,
             Some(HibernatedRole::Leads(_)) => true,
             Some(HibernatedRole::Follows { leader_node, incarnation }) => {
                 let transport = &self.context.transport;
-                transport.alive(*leader_node) && transport.watch_alive().borrow().get(leader_node) == Some(incarnation)
+                self.can_lead_from(*leader_node)
+                    && transport.alive(*leader_node)
+                    && transport.watch_alive().borrow().get(leader_node) == Some(incarnation)
             }
         }
     }
@@ -309,8 +320,8 @@ impl Replica {
         });
     }
 
-    /// Wakes a hibernated leader when a follower's node returns, and a hibernated follower when its leader's node fails
-    /// or restarts. Followers campaign at staggered times, to avoid a split vote.
+    /// Wakes a hibernated leader when a follower's node returns, and a hibernated follower when its leader's node fails,
+    /// restarts or becomes unable to lead. Followers campaign at staggered times, to avoid a split vote.
     pub(super) fn nodes_changed(&self, alive: &Alive) {
         if !self.is_hibernated() {
             return;
@@ -323,7 +334,9 @@ impl Replica {
                 }
                 return;
             }
-            HibernatedRole::Follows { leader_node, incarnation } if alive.get(&leader_node) == Some(&incarnation) => {
+            HibernatedRole::Follows { leader_node, incarnation }
+                if alive.get(&leader_node) == Some(&incarnation) && self.can_lead_from(leader_node) =>
+            {
                 return;
             }
             HibernatedRole::Follows { leader_node, .. } => leader_node,

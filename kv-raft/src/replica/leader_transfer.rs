@@ -9,11 +9,13 @@
 //!
 //! Not here: choosing leaders (kv-node, `cluster`); campaigning (`elections`).
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kv_proto::ids::{NodeId, ReplicaId};
+use kv_proto::pb::admin::v1::UnfitCause;
 use kv_proto::pb::raft::v1::FrameKind;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::timeout;
@@ -22,7 +24,7 @@ use super::membership::is_lagging;
 use super::{MembershipError, Replica};
 use crate::failpoint;
 use crate::timing::sync_allowance;
-use crate::transport::{self, CallError};
+use crate::transport::{self, CallError, Fitness};
 use crate::types::Vote;
 
 /// The maximum lag of a successor, in entries. Writes wait while it catches up.
@@ -57,6 +59,11 @@ impl Replica {
         let transport = &self.context.transport;
         if transport.has_room(transport.node()) && !transport.has_room(node) {
             return Err(MembershipError::Refused(format!("the disk of node {node} is nearly full")));
+        }
+        let fitness = transport.fitness(node);
+        if fitness.prevents_leading() {
+            let why = fitness.cause.map_or("only one of its two links with the leader works", UnfitCause::description);
+            return Err(MembershipError::Refused(format!("node {node} cannot lead, because {why}")));
         }
         if transport.is_clock_off(node) {
             return Err(MembershipError::Refused(format!("the clock of node {node} is far from the leader's")));
@@ -115,19 +122,27 @@ impl Replica {
         }
     }
 
-    /// Returns the most up-to-date live voter that has disk space and no clock skew. Returns `None` if there is none,
-    /// or if this replica is not the leader.
+    /// Returns the fittest and most up-to-date live voter that can lead, has disk space and has no clock skew. Returns
+    /// `None` if there is none, or if this replica is not the leader.
     #[must_use]
     pub fn best_successor(&self) -> Option<ReplicaId> {
+        self.best_successor_below(Fitness::PROHIBITIVE_HANDICAP)
+    }
+
+    /// Like [`Replica::best_successor`], among the voters whose node's handicap is below `limit`.
+    pub(super) fn best_successor_below(&self, limit: u8) -> Option<ReplicaId> {
         let status = self.standing();
+        let handicap = |node| self.context.transport.fitness(node).handicap();
         let is_voter = |replica: ReplicaId| status.voters.iter().any(|(voter, _)| *voter == replica);
         let fit = status.followers.iter().filter(|follower| {
             is_voter(follower.replica)
+                && handicap(follower.node) < limit
                 && !is_lagging(&status, follower, TRANSFER_LAG_MAX)
                 && self.context.transport.has_room(follower.node)
                 && !self.context.transport.is_clock_off(follower.node)
         });
-        fit.max_by_key(|follower| (follower.matched, std::cmp::Reverse(follower.replica))).map(|best| best.replica)
+        let best = fit.min_by_key(|follower| (handicap(follower.node), Reverse(follower.matched), follower.replica));
+        best.map(|best| best.replica)
     }
 
     /// Keeps trying to transfer leadership while this replica leads although it may not, or needs a new term.

@@ -218,6 +218,29 @@ pub(super) async fn follow_nodes(shared: Arc<Shared>) {
     }
 }
 
+/// Replaces the leaders on unfit nodes: this node's leaders give up their shards, and its followers wake.
+pub(super) async fn follow_fitness(shared: Arc<Shared>) {
+    let transport = &shared.transport;
+    let mut changes = transport.watch_fitness();
+    loop {
+        // The decision also depends on elections, voters and liveness, which only matter on an impaired node.
+        let has_changed = tokio::select! {
+            biased;
+            () = shared.cancel.cancelled() => return,
+            Ok(()) = changes.changed() => true,
+            () = tokio::time::sleep(shared.timing.election_max), if transport.is_impaired() => false,
+        };
+        let alive = transport.watch_alive().borrow().clone();
+        for replica in shared.replicas() {
+            replica.consider_fitness();
+            if has_changed {
+                replica.set_elections();
+                replica.nodes_changed(&alive);
+            }
+        }
+    }
+}
+
 /// Starts early elections in the shards whose leaders are on a newly suspected node.
 pub(super) async fn follow_suspects(shared: Arc<Shared>) {
     let transport = &shared.transport;

@@ -45,6 +45,8 @@ mod hibernation;
 
 mod elections;
 
+mod resignation;
+
 mod leader_transfer;
 
 mod merge;
@@ -112,6 +114,7 @@ use self::proposals::Proposals;
 use self::quorum::QuorumMonitor;
 use self::reads::Reads;
 use self::replay::{StartedRaft, start_raft};
+use self::resignation::Resignation;
 use self::retention::DesiredRetention;
 use crate::data_engine::{
     CreateError, DataEngine, DataError, LeaseIndex, Locks, NewReplica, NextExpiry, ReplicaRecord,
@@ -168,6 +171,9 @@ pub struct Replica {
     promises: Promises,
     /// Whether a task is transferring the leadership, because this replica waits for disk space.
     offers_leadership: AtomicBool,
+    resignation: Resignation,
+    /// The latest term in which this replica has led.
+    led_term: AtomicU64,
     expiries: Arc<NextExpiry>,
     /// The leases and their attached keys.
     leased: Arc<LeaseIndex>,
@@ -250,6 +256,8 @@ impl Replica {
             handover: LeaderTransfer::default(),
             promises: Promises::default(),
             offers_leadership: AtomicBool::new(false),
+            resignation: Resignation::default(),
+            led_term: AtomicU64::new(0),
             expiries,
             leased,
             locks,
@@ -394,11 +402,13 @@ impl Replica {
                 let metrics = watched.borrow_and_update();
                 status::leader(metrics.current_leader, &metrics.vote, metrics.membership_config.membership())
             };
-            self.leader_is(leader);
+            self.leader_is(self.unless_resigned(leader));
             // The only voter of a shard need not wait for the next poll.
             self.end_campaign_delay();
-            if watched.changed().await.is_err() {
-                break;
+            tokio::select! {
+                biased;
+                changed = watched.changed() => if changed.is_err() { break },
+                () = self.resignation.changed.notified() => {}
             }
         }
         if !self.stopping.is_cancelled() {
@@ -419,22 +429,28 @@ impl Replica {
         if before == leader {
             return;
         }
+        // A leader that resumes after a resignation has not won a new term, nor regained a lease that it had given up.
+        let term = leader.map_or(0, |leader| leader.term);
+        let is_elected = leads(leader) && self.led_term.swap(term, Ordering::Relaxed) != term;
         // Reset this state before the new leadership becomes visible.
-        if leads(leader) {
+        if is_elected {
             self.handover.lease_given_up.store(false, Ordering::SeqCst);
+        }
+        if leads(leader) {
             self.begins_to_ask();
         }
         self.leader.send_modify(|current| {
             *current = leader;
             self.leads.store(leads(leader), Ordering::SeqCst);
         });
-        if leads(leader) {
+        if is_elected {
             self.context.metrics.elections_won.inc();
             self.context.metrics.timeline.elected(self.shard);
-            let term = leader.map_or(0, |leader| leader.term);
             #[cfg(feature = "sim")]
             crate::simulated::saw(self.shard, crate::simulated::Event::Leads { term });
             tracing::info!(shard = %self.shard, replica = %self.replica, term, "became leader");
+        }
+        if leads(leader) {
             self.touch_and_wake();
             if !self.leads_if_elected()
                 && let Some(replica) = self.arc()

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
@@ -419,7 +420,8 @@ impl Replica {
         }
     }
 
-    /// Proposes an entry. Meanwhile it enforces deadlines, and fails queued commands if the quorum is lost.
+    /// Proposes an entry. Meanwhile it enforces deadlines, and fails queued commands if the quorum is lost. After
+    /// a resignation the entry stays in flight, but its callers may retry elsewhere.
     async fn propose_watched(
         &self,
         commands: &[EncodedCommand],
@@ -427,6 +429,7 @@ impl Replica {
     ) -> Result<Vec<Reply>, ProposeError> {
         let mut proposed = pin!(self.propose_entry(commands));
         let mut max_wait = pin!(tokio::time::sleep(self.quorum_timeout()));
+        let mut resigned = pin!(self.resigned().fuse());
         loop {
             tokio::select! {
                 biased;
@@ -439,6 +442,7 @@ impl Replica {
                     self.proposals.fail_late(now);
                     callers.fail_late(now);
                 }
+                () = &mut resigned => callers.fail_all(&ProposeError::OutcomeUnknown),
                 () = &mut max_wait => {
                     self.proposals.set_silent(self.lacks_quorum(&self.raft.metrics().borrow_watched()));
                     max_wait.as_mut().reset(Deadline::now() + self.quorum_timeout());

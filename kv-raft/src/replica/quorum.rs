@@ -13,7 +13,8 @@
 //! [`Replica::quorum_timeout`], even during hibernation; a leader never suspends heartbeats right after waking or being
 //! elected, or because responses are merely slow.
 //!
-//! Not here: failing writes without a quorum (`proposals`); tracking the leader (`replica`).
+//! Not here: failing writes without a quorum (`proposals`); tracking the leader (`replica`); a leader on an unfit node
+//! (`resignation`).
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -46,6 +47,7 @@ impl Replica {
     /// interval.
     pub(super) fn beat(&self) {
         self.end_campaign_delay();
+        self.review_resignation();
         let gap = self.context.timing.heartbeat_gap();
         if self.is_leader() && !self.sleep.is_dozing() && self.outbound.is_heartbeat_due(gap) {
             // Never wait: a Raft core with a full queue is stalled anyway. Unconstrained, or tokio's task budget would

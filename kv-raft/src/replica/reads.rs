@@ -308,7 +308,22 @@ impl Replica {
     /// the leader.
     pub(super) async fn quorum_round(&self) -> Result<u64, ReadError> {
         self.end_silence();
-        self.linearizer(LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.round_within())).await
+        let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.round_within());
+        self.until_resignation(self.linearizer(option)).await
+    }
+
+    /// Ends a wait when the leader resigns, because its disk may hang. Boxed, to keep the future of every read small.
+    fn until_resignation<'a, T: Send + 'a>(
+        &'a self,
+        wait: impl Future<Output = Result<T, ReadError>> + Send + 'a,
+    ) -> BoxFuture<'a, Result<T, ReadError>> {
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                result = wait => result,
+                () = self.resigned() => Err(ReadError::NotLeader { leader: None }),
+            }
+        })
     }
 
     /// Returns the timeout of a heartbeat round, which first waits for the previous heartbeat.
@@ -381,7 +396,7 @@ impl Replica {
         if view.applied().is_some_and(|applied| applied.index >= index) {
             return Ok(view);
         }
-        self.wait_applied(index).await?;
+        self.until_resignation(self.wait_applied(index)).await?;
         self.view()
     }
 

@@ -47,7 +47,10 @@ impl Replica {
         let node = |replica: &u64| node_of(membership, *replica).unwrap_or(NodeId(0));
         let named = |replica: u64| (ReplicaId(replica), node(&replica));
         let committed = index(&metrics.local_committed).max(index(&metrics.cluster_committed).min(last));
-        let followers = metrics.replication.iter().flatten().filter(|(replica, _)| **replica != self.replica.0);
+        // A leader that has resigned is a follower without a leader, although Raft has not heard of a successor.
+        let has_resigned = metrics.state == ServerState::Leader && self.has_resigned();
+        let replication = metrics.replication.iter().filter(|_| !has_resigned);
+        let followers = replication.flatten().filter(|(replica, _)| **replica != self.replica.0);
         let followers = followers.map(|(replica, matched)| {
             let matched = index(matched);
             let replica = ReplicaId(*replica);
@@ -59,9 +62,9 @@ impl Replica {
             range_end: self.range().map(|(range, epoch)| (range.end().clone(), epoch)).unwrap_or_default(),
             frozen: self.is_frozen(),
             replica: self.replica,
-            role: role(metrics),
+            role: if has_resigned { Role::Follower } else { role(metrics) },
             term: metrics.current_term,
-            leader: leader(metrics.current_leader, &metrics.vote, membership),
+            leader: leader(metrics.current_leader, &metrics.vote, membership).filter(|_| !has_resigned),
             last,
             committed,
             applied: index(&metrics.last_applied),

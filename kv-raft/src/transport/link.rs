@@ -28,9 +28,11 @@ use tonic::transport::Channel;
 
 use super::compression::Packer;
 use super::congestion::Congestion;
+use super::fitness::Direction;
 use super::peers::{PeerCell, PeerStreamGuard};
 use super::suspicion::ConnectionEvent;
 use super::{Inner, MESSAGE_BYTES_TARGET, TRANSPORT_MESSAGE_BYTES_MAX};
+use crate::timing::{RECONNECT_MAX, RECONNECT_ROUND_TRIPS};
 use crate::{failpoint, ticks};
 
 /// The maximum queued frames per peer. The appends, heartbeats and votes of a thousand shards fill it only if the peer
@@ -51,10 +53,6 @@ const MESSAGES_AHEAD: usize = 1;
 
 /// The initial backoff between connection attempts.
 const RECONNECT_MIN: Duration = Duration::from_millis(20);
-const RECONNECT_MAX: Duration = Duration::from_millis(500);
-
-/// The round trips that reopening a link takes: TCP, TLS, the handshake, and one as a margin.
-const RECONNECT_ROUND_TRIPS: u32 = 4;
 
 /// The link's heartbeats detect a dead peer. Pings only close the connection that the link has then abandoned.
 const LINK_PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -425,6 +423,7 @@ async fn exchange(
                         return reason;
                     }
                     inner.note(&hello, presence);
+                    inner.fitness.record_heartbeat(&hello, Direction::Outbound);
                     // Read the clock before measuring the round trip, so that the round trip covers any stall in
                     // between.
                     let cell = presence.cell();

@@ -51,7 +51,7 @@ pub mod messages;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kv_net::compression::Compression;
 use kv_net::tls::connector::Connector;
@@ -83,7 +83,7 @@ pub use self::service::Service;
 pub use self::snapshot::{RECEIVED_AT_ONCE as SNAPSHOTS_RECEIVED_AT_ONCE, SENT_AT_ONCE as SNAPSHOTS_SENT_AT_ONCE};
 pub use self::starts::{GIVEN_UP, KnownStarts, StartStore};
 
-use self::fitness::FitnessState;
+use self::fitness::{FitnessState, Monitor};
 use self::handshake::RecentRefusals;
 use self::link::Link;
 use self::peers::Peers;
@@ -351,14 +351,14 @@ impl Transport {
         self.inner.links.lock().get(&node).is_some_and(|link| link.congestion.was_within(silence))
     }
 
-    /// Returns the rates at which leaders may write to a node, or `None` if the node is not alive.
+    /// Returns the rates at which leaders may write to a node, or `None` for a peer that is not alive or is out of service.
     #[must_use]
     pub fn write_rates(&self, node: NodeId) -> Option<WriteRates> {
         let peers = &self.inner.peers;
         if node == self.node() {
             Some(peers.own_rates())
         } else {
-            peers.rates(node, self.inner.config.timing.silence())
+            peers.rates(node, self.inner.config.timing.silence()).filter(|_| !self.fitness(node).is_out_of_service())
         }
     }
 
@@ -378,10 +378,16 @@ impl Transport {
         sync_allowance(self.inner.own_sync_time())
     }
 
-    /// Returns the time to allow for one durable write on the live node with the slowest disk.
+    /// Returns the time to allow for one durable write on this node, or on the peer in service with the slowest disk.
     #[must_use]
     pub fn slowest_write(&self) -> Duration {
-        sync_allowance(self.inner.peers.slowest_sync_time(self.inner.config.timing.silence())).max(self.own_write())
+        self.slowest_peer_write().max(self.own_write())
+    }
+
+    /// Like [`Transport::slowest_write`], without this node.
+    pub(crate) fn slowest_peer_write(&self) -> Duration {
+        let is_awaited = |node| !self.fitness(node).is_out_of_service();
+        sync_allowance(self.inner.peers.slowest_sync_time(self.inner.config.timing.silence(), is_awaited))
     }
 
     /// Reports this sync time to peers from now on. Only the first call has an effect.
@@ -474,10 +480,14 @@ impl Inner {
     }
 }
 
-/// Publishes node liveness once per heartbeat interval.
+/// Publishes the liveness and fitness of the nodes once per heartbeat interval.
 async fn sweep(inner: Arc<Inner>) {
     let mut ticks = crate::ticks::interval(inner.config.timing.heartbeat);
+    let mut monitor = Monitor::new(inner.config.timing.clone());
+    let mut last_tick = Instant::now();
     while inner.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         inner.peers.sweep(inner.config.timing.silence());
+        let now = Instant::now();
+        inner.review_fitness(&mut monitor, now - std::mem::replace(&mut last_tick, now));
     }
 }

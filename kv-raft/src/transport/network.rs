@@ -49,6 +49,8 @@ pub(crate) struct ReplicaAddress {
 #[derive(Debug, Default)]
 pub(crate) struct Outbound {
     silent: AtomicBool,
+    /// The term in which the leader has resigned, and sends no appends (`replica::resignation`). No leader has term 0.
+    suspended_term: AtomicU64,
     first: AtomicU64,
     /// Whether appends waive the leader lease (`replica::failover`).
     pub(crate) waives_lease: AtomicBool,
@@ -75,6 +77,19 @@ impl Outbound {
 
     pub(crate) fn is_silent(&self) -> bool {
         self.silent.load(Ordering::Acquire)
+    }
+
+    /// Suspends all appends of a term, or resumes them.
+    pub(crate) fn suspend_appends(&self, term: Option<u64>) {
+        self.suspended_term.store(term.unwrap_or(0), Ordering::Release);
+    }
+
+    /// Returns why a request must not be sent.
+    fn suspension(&self, request: &Request) -> Option<&'static str> {
+        if request.vote.leader_id.term == self.suspended_term.load(Ordering::Acquire) {
+            return Some("appends are suspended: the leader has resigned");
+        }
+        (request.entries.is_empty() && self.is_silent()).then_some("heartbeats are suspended: no quorum")
     }
 
     /// Returns whether an append of `term` carries a waiver. Lease reads see the waiver before any follower does.
@@ -220,11 +235,8 @@ impl Connection {
             let late = Error::Network(NetworkError::from_string("the follower is too far behind for the log"));
             return Append { answer: Box::pin(std::future::ready(Err(late))), bytes: 0 };
         }
-        if request.entries.is_empty() && self.outbound.is_silent() {
-            let silent = CallError::Unreachable {
-                node: self.link.node(),
-                reason: "heartbeats are suspended: no quorum".to_owned(),
-            };
+        if let Some(reason) = self.outbound.suspension(request) {
+            let silent = CallError::Unreachable { node: self.link.node(), reason: reason.to_owned() };
             return Append { answer: Box::pin(std::future::ready(Err(error(silent)))), bytes: 0 };
         }
         let body = messages::encode_append(request);

@@ -327,11 +327,11 @@ impl Peers {
         self.cells.read().get(&node).map(|cell| Duration::from_millis(cell.sync_ms.load(Ordering::Relaxed)))
     }
 
-    /// Returns the longest sync time of the nodes that have sent a message within `silence`.
-    pub(super) fn slowest_sync_time(&self, silence: Duration) -> Duration {
+    /// Returns the longest sync time of the awaited nodes that have sent a message within `silence`.
+    pub(super) fn slowest_sync_time(&self, silence: Duration, is_awaited: impl Fn(NodeId) -> bool) -> Duration {
         let cells = self.cells.read();
-        let alive = cells.values().filter(|cell| cell.is_alive(silence));
-        Duration::from_millis(alive.map(|cell| cell.sync_ms.load(Ordering::Relaxed)).max().unwrap_or(0))
+        let alive = cells.iter().filter(|(node, cell)| cell.is_alive(silence) && is_awaited(**node));
+        Duration::from_millis(alive.map(|(_, cell)| cell.sync_ms.load(Ordering::Relaxed)).max().unwrap_or(0))
     }
 
     pub(super) fn is_congested(&self, node: NodeId, within: Duration) -> bool {

@@ -24,6 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::congestion::{ArrivalProgress, Arrivals};
+use super::fitness::Direction;
 use super::peers::PeerStreamGuard;
 use super::registry::Origin;
 use super::{Inner, MESSAGE_BYTES_TARGET, compression, snapshot};
@@ -202,6 +203,7 @@ impl Stream {
                             return;
                         }
                         self.inner.note(hello, &self.presence);
+                        self.inner.fitness.record_heartbeat(hello, Direction::Inbound);
                         greeted = Some(hello.sent_us);
                     }
                     failpoint!("transport.receive");

@@ -3,6 +3,8 @@
 //!
 //! Not here: nodes that an operator removes (`membership`), shards that lost their quorum (`recover_shard`).
 
+mod unfit_nodes;
+
 use std::time::Duration;
 
 use anyhow::{Result, ensure};

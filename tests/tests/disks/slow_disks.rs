@@ -152,7 +152,9 @@ async fn on_slow_disks_the_leader_stays_serves_reads_and_logs_a_retried_write_on
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_do_not_wait_for_the_leaders_disk_and_no_follower_is_ahead_of_them() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let nodes = SlowCluster::with_leader_leases(Settings::default(), directory.path()).await?;
+    // With these timeouts, the sync below is too short to count as hung.
+    let settings = Settings::default().line("election_timeout_min = \"1500ms\"").line("election_timeout_max = \"2s\"");
+    let nodes = SlowCluster::with_leader_leases(settings, directory.path()).await?;
     let leader = nodes.leader().await?;
     let follower = leader.node_id % 3 + 1;
     wait::until("the follower to apply the key", HANG_TIMEOUT, || nodes.read_at(follower, Consistency::Stale)).await?;

@@ -324,9 +324,9 @@ impl Host {
         self.refuse(|refusals| refusals.disk = refusal);
     }
 
-    /// Sets whether the other nodes can connect to this one, which they must to forward requests to a leader.
-    pub fn set_unreachable(&self, refusal: Option<String>) {
-        self.refuse(|refusals| refusals.address = refusal);
+    /// Sets why the node is unfit or on probation, for [`Host::may_not_lead`].
+    pub fn set_fitness(&self, refusal: Option<String>) {
+        self.refuse(|refusals| refusals.fitness = refusal);
     }
 
     fn refuse(&self, set: impl FnOnce(&mut LeadershipBlockers)) {

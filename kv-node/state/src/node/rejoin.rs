@@ -1,8 +1,7 @@
 //! The additional check of `/readyz?rejoined`: whether an orchestrator may stop the next node.
 //!
 //! A node has rejoined once it has links in both directions to a quorum and to every node that those nodes reach, its
-//! voters have caught up, and it has taken over the replicas of a lost node at its address. Until then, the check also
-//! keeps a node from leading while no other node can connect to it.
+//! voters have caught up, and it has taken over the replicas of a lost node at its address.
 //!
 //! Invariants:
 //! - once the check has passed, it never fails again, so a later outage does not make the remaining nodes unready;
@@ -11,14 +10,14 @@
 //! - a full disk fails the check only while the node lacks the replicas of a lost node;
 //! - a peer that times out or rejects this node is not known to be down, because the fault may be this node's.
 //!
-//! Not here: the checks of plain `/readyz` (`catch_up`, `secret_check`), which do not wait for unreachable nodes.
+//! Not here: the checks of plain `/readyz` (`catch_up`, `secret_check`, `fitness`), which do not wait for unreachable
+//! nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kv_node_base::config::Config;
 use kv_node_base::log;
 use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
@@ -42,9 +41,6 @@ const DOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a shard with a quorum may be without a leader, whose log tells this node how far it is behind.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long the other nodes may take to connect to this one, once it has connected to them.
-const INBOUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Updates the check until it passes.
 pub(super) async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
@@ -74,8 +70,6 @@ struct Progress {
     in_contact_since: Option<Instant>,
     /// Since when all nodes that it does not reach have been down.
     down_since: Option<Instant>,
-    /// Since when it has reached a majority of the members, none of which reaches it.
-    unreachable_since: Option<Instant>,
 }
 
 impl Progress {
@@ -91,19 +85,6 @@ impl Progress {
         let members: BTreeSet<NodeId> = view.members().map(|member| NodeId(member.node_id)).collect();
         let contact = Contact::new(node, &members, &linked, &statuses);
         let is_alone = contact.reached.len() == 1 && members.len() > 1;
-        let is_unreachable = is_alone && statuses.len() * 2 > members.len();
-        self.unreachable_since = is_unreachable.then(|| self.unreachable_since.unwrap_or_else(Instant::now));
-        let unreachable = self.unreachable_since.filter(|since| since.elapsed() >= INBOUND_TIMEOUT).map(|_| {
-            let Config { advertise, listen, .. } = &*shared.config;
-            format!(
-                "the other nodes cannot connect to it at {advertise}, and it listens on {listen}: check `advertise`, \
-                 `listen` and the firewall"
-            )
-        });
-        shared.host.set_unreachable(unreachable.clone());
-        if let Some(why) = unreachable {
-            return Check::Failed(why);
-        }
         if view.version() == 0
             || is_alone
             || matches!(quorum::check_reach(&view, node, &contact.reached), Check::Failed(_))

@@ -297,6 +297,7 @@ impl Node {
         self.background.spawn(|cancel| Arc::clone(&shared.disk_reads).dispatch(cancel));
         self.background.supervise("leader tracking", Arc::clone(shared), follow_leaders);
         self.background.spawn(|cancel| watch_clock(Arc::clone(shared), cancel));
+        self.background.supervise("fitness", Arc::clone(shared), super::fitness::follow);
         self.background.supervise("distance measurement", Arc::clone(shared), watch_distances);
         self.background.supervise("load measurement", Arc::clone(shared), follow_loads);
         let host = Arc::clone(&shared.host);

@@ -1,12 +1,12 @@
-//! Decides whether this node's replicas may be Raft leaders, given the state of its clock, disk and address. No I/O.
+//! Decides whether this node's replicas may be Raft leaders, given the state of its clock and its free disk space. No I/O.
 //!
 //! Invariants:
 //! - a skewed clock always prevents leading;
 //! - an unverified clock prevents it only if the shard has other voters;
-//! - a full disk or an unreachable address prevents it only if another voter is on a live node with free space, since a
-//!   shard without a leader cannot even be read.
+//! - a full disk prevents it only if another voter is on a live node with free space, since a shard
+//!   without a leader cannot even be read.
 //!
-//! Not here: leader transfer (kv-raft), checking the clock and the disk (`clocks`, `node::disk`).
+//! Not here: leader transfer and the leaders of unfit nodes (kv-raft), checking the clock and the disk (`clocks`, `node::disk`).
 
 use super::clocks::ClockVerdict;
 
@@ -17,8 +17,8 @@ pub struct LeadershipBlockers {
     pub clock: ClockVerdict,
     /// Set, with a description, while the disk is nearly full.
     pub disk: Option<String>,
-    /// Set, with a description, while the other nodes cannot connect to this one, and so cannot forward requests to it.
-    pub address: Option<String>,
+    /// Set, with a description, while the node is unfit or on probation. The replicas act on that by themselves.
+    pub fitness: Option<String>,
 }
 
 impl LeadershipBlockers {
@@ -27,7 +27,7 @@ impl LeadershipBlockers {
     pub fn reason(&self) -> Option<String> {
         match &self.clock {
             ClockVerdict::Off(why) => Some(why.clone()),
-            ClockVerdict::Open | ClockVerdict::Trusted => self.disk.clone().or_else(|| self.address.clone()),
+            ClockVerdict::Open | ClockVerdict::Trusted => self.disk.clone().or_else(|| self.fitness.clone()),
         }
     }
 
@@ -36,7 +36,7 @@ impl LeadershipBlockers {
     #[must_use]
     pub fn allow(&self, is_alone: impl FnOnce() -> bool, has_successor: impl FnOnce() -> bool) -> bool {
         let is_trusted = self.clock == ClockVerdict::Trusted || (self.clock == ClockVerdict::Open && is_alone());
-        is_trusted && ((self.disk.is_none() && self.address.is_none()) || !has_successor())
+        is_trusted && (self.disk.is_none() || !has_successor())
     }
 }
 
@@ -48,12 +48,12 @@ mod tests {
     fn a_full_disk_transfers_leadership_only_to_a_node_with_space_and_a_wrong_clock_to_any() {
         let why = || Some("why".to_owned());
         let allows = |refusals: &LeadershipBlockers, has_successor| refusals.allow(|| false, || has_successor);
-        let full = LeadershipBlockers { disk: why(), clock: ClockVerdict::Trusted, address: None };
+        let full = LeadershipBlockers { disk: why(), clock: ClockVerdict::Trusted, fitness: None };
         assert!(!allows(&full, true));
         assert!(allows(&full, false), "all are full: somebody has to serve the reads");
-        let off = LeadershipBlockers { disk: None, clock: ClockVerdict::Off("why".to_owned()), address: None };
+        let off = LeadershipBlockers { disk: None, clock: ClockVerdict::Off("why".to_owned()), fitness: None };
         assert!(!allows(&off, true) && !allows(&off, false));
-        let fit = LeadershipBlockers { disk: None, clock: ClockVerdict::Trusted, address: None };
+        let fit = LeadershipBlockers { disk: None, clock: ClockVerdict::Trusted, fitness: None };
         assert!(allows(&fit, true) && allows(&fit, false));
         assert_eq!((full.reason(), off.reason(), fit.reason()), (why(), why(), None));
     }
