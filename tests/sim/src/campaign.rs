@@ -21,7 +21,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::plan::{FULL, Plan, STALLS, Shape};
+use crate::plan::{FULL, Plan, SICK, STALLS, Shape};
 use crate::{run, workloads};
 
 /// The environment variable with the seed of a simulated process; see libc.c.
@@ -61,10 +61,13 @@ const RUNS: &str = "KV_SIM_RUNS";
 const USAGE: &str = "\
 usage: kv-sim seed SEED [TICKS]        one seed; KV_SIM_LOG=info shows the nodes' logs
        kv-sim twice SEED [TICKS]       one seed twice; both runs must be identical
-       kv-sim cover SETS               prints sets of fresh seeds; each set has one shape and runs every workload
+       kv-sim cover SETS               prints sets of fresh seeds; each set has one shape and runs every workload.
+                                       A seed of the shape sick follows each set
        kv-sim campaign SECONDS JOBS [SEEDS] [TICKS]
                                        fresh seeds, for up to SECONDS and up to SEEDS (0 means no limit)
-       kv-sim shape NAME SECONDS JOBS  fresh seeds of a shape until one fails: figure-8, churn, lost-tail, leases, clocks, splits, any
+       kv-sim shape NAME SECONDS JOBS [SEEDS]
+                                       fresh seeds of a shape until one fails: figure-8, churn, lost-tail, leases, clocks,
+                                       splits, any, sick
 TEST_SEED, if it is set, decides which seeds are fresh.";
 
 pub(crate) fn main() -> Result<ExitCode> {
@@ -83,20 +86,24 @@ pub(crate) fn main() -> Result<ExitCode> {
         Some("cover") if arguments.len() > 1 => {
             for set in 0..number(1, 0)? {
                 workloads::covering_seeds(&cover_candidates(set)?)?.iter().for_each(|seed| println!("{seed}"));
+                println!("{}", first_fresh_seed(SICK) + set);
             }
             Ok(ExitCode::SUCCESS)
         }
         Some("campaign") if arguments.len() > 2 => {
-            let lowest = if std::env::var_os(BASIC).is_some() { STALLS } else { STALLS + FULL };
-            let campaign = Campaign::fresh(lowest, number(1, 0)?, number(2, 1)?);
-            let seeds = number(3, 0)?;
-            Campaign { seeds: if seeds == 0 { u64::MAX } else { seeds }, ticks: number(4, TICKS)?, ..campaign }.run()
+            let lowest = if std::env::var_os(BASIC).is_some() { STALLS } else { SICK + FULL };
+            let campaign = Campaign::fresh(lowest, number(1, 0)?, number(2, 1)?, number(3, 0)?);
+            Campaign { ticks: number(4, TICKS)?, ..campaign }.run()
         }
         Some("shape") if arguments.len() > 3 => {
             let name = arguments.get(1).map_or("", String::as_str);
+            let (seconds, jobs, seeds) = (number(2, 0)?, number(3, 1)?, number(4, 0)?);
+            if name == "sick" {
+                return Campaign { until_failure: true, ..Campaign::fresh(SICK, seconds, jobs, seeds) }.run();
+            }
             let digit = Shape::digit(name).with_context(|| format!("there is no shape {name}"))?;
             // Seeds that are not full have only the faults of their shape, and so reach its bugs sooner.
-            let fresh = Campaign::fresh(STALLS, number(2, 0)?, number(3, 1)?);
+            let fresh = Campaign::fresh(STALLS, seconds, jobs, seeds);
             Campaign { first: fresh.first / 10 * 10 + digit, step: 10, until_failure: true, ..fresh }.run()
         }
         _ => bail!(USAGE),
@@ -111,7 +118,7 @@ fn first_fresh_seed(lowest: u64) -> u64 {
 fn cover_candidates(set: u64) -> Result<Vec<Plan>> {
     let turn = usize::try_from((kv_tier::seed() + set) % COVER_SHAPES.len() as u64)?;
     let digit = COVER_SHAPES.get(turn).and_then(|name| Shape::digit(name)).context("a shape to cover is unknown")?;
-    let first = first_fresh_seed(STALLS + FULL).div_ceil(10) + set * COVER_CANDIDATES;
+    let first = first_fresh_seed(SICK + FULL).div_ceil(10) + set * COVER_CANDIDATES;
     Ok((first..first + COVER_CANDIDATES).map(|tens| Plan::draw(tens * 10 + digit, TICKS)).collect())
 }
 
@@ -187,6 +194,7 @@ struct Total {
     /// Seeds whose load continued after the faults.
     extended: u64,
     sums: BTreeMap<String, u64>,
+    maxima: BTreeMap<String, u64>,
     failed: Vec<u64>,
 }
 
@@ -204,6 +212,10 @@ impl Total {
             for (name, count) in found.get(group).and_then(Value::as_object).into_iter().flatten() {
                 *self.sums.entry(format!("{group}.{name}")).or_default() += count.as_u64().unwrap_or_default();
             }
+        }
+        for (name, value) in found.get("maxima").and_then(Value::as_object).into_iter().flatten() {
+            let maximum = self.maxima.entry(name.clone()).or_default();
+            *maximum = value.as_u64().unwrap_or_default().max(*maximum);
         }
         let simulated = found.get("simulated_ms").and_then(Value::as_u64).unwrap_or_default();
         *self.sums.entry("simulated_ms".to_owned()).or_default() += simulated;
@@ -264,11 +276,11 @@ struct Campaign {
 }
 
 impl Campaign {
-    fn fresh(lowest: u64, seconds: u64, jobs: u64) -> Self {
+    fn fresh(lowest: u64, seconds: u64, jobs: u64, seeds: u64) -> Self {
         Self {
             budget: if seconds == 0 { Duration::MAX } else { Duration::from_secs(seconds) },
             jobs: jobs.max(1),
-            seeds: u64::MAX,
+            seeds: if seeds == 0 { u64::MAX } else { seeds },
             first: first_fresh_seed(lowest),
             step: 1,
             ticks: TICKS,
@@ -312,7 +324,7 @@ impl Campaign {
         if let Some(name) = total.idle_workload() {
             bail!("no operation of workload {name} succeeded in any seed");
         }
-        let must_cover = self.first >= STALLS + FULL && self.ticks >= TICKS && total.seeds >= COVERING_SEEDS;
+        let must_cover = self.first >= SICK + FULL && self.ticks >= TICKS && total.seeds >= COVERING_SEEDS;
         if must_cover && let Some(name) = total.missing_path() {
             bail!("no seed had any {name}, so the campaign did not test that code path");
         }
@@ -331,6 +343,7 @@ impl Campaign {
             "faults": total.group("faults."),
             "judged": total.group("judged."),
             "paths": total.group("paths."),
+            "maxima": total.maxima,
             "workloads": total.group("workloads."),
             "extended_seeds": total.extended,
             "violations": total.failed.len(),

@@ -15,15 +15,16 @@ mod reactions;
 mod copies;
 mod required;
 mod hold_all;
+mod course;
 mod resets;
 mod network;
 mod admin_calls;
+mod targets;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_proto::ids::ShardId;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -32,13 +33,14 @@ use turmoil::Sim;
 
 pub(crate) use self::admin_calls::{AdminCall, send_admin_calls};
 use self::copies::{Copied, CopyPlacement};
+use self::course::Course;
 use self::network::Network;
 use self::required::Required;
 use self::resets::ResetScope;
 use self::scenarios::Scenario;
 use crate::focus::Reaction;
 use crate::node::{self, name};
-use crate::plan::Kind;
+use crate::plan::{Kind, Shape};
 use crate::stalls::Sighting;
 use crate::workloads;
 use crate::world::World;
@@ -94,6 +96,7 @@ pub(crate) struct Faults {
     act: Option<Scenario>,
     copied: Option<Copied>,
     required: Option<Required>,
+    course: Course,
     /// The reactions that have yet to start, with their times.
     reactions: Vec<(u64, Reaction, Sighting)>,
     pub(crate) reaction_count: u64,
@@ -122,6 +125,7 @@ impl Faults {
             act: None,
             copied: None,
             required: None,
+            course: Course::default(),
             reactions: Vec::new(),
             reaction_count: 0,
             has_lost: false,
@@ -152,6 +156,8 @@ impl Faults {
         }
         if self.world.plan.is_full() {
             self.begin_required(sim, now);
+        } else if self.world.plan.shape() == Shape::Sick {
+            self.advance_course(sim, now);
         }
         if now < self.next || self.act.as_ref().is_some_and(Scenario::excludes_random_faults) {
             return;
@@ -173,16 +179,23 @@ impl Faults {
     fn inject(&mut self, sim: &mut Sim<'_>, kind: Kind, now: u64) -> bool {
         let has_begun = self.begin(sim, kind, now);
         if has_begun {
-            *self.counts.entry(kind).or_default() += 1;
-            self.world.recorder.fault(kind.name());
-            tracing::info!(kind = kind.name(), now, "fault");
+            self.count(kind, now);
         }
         has_begun
+    }
+
+    fn count(&mut self, kind: Kind, now: u64) {
+        *self.counts.entry(kind).or_default() += 1;
+        self.world.recorder.fault(kind.name());
+        tracing::info!(kind = kind.name(), now, "fault");
     }
 
     /// Ends all faults. Later ticks only continue the rolling upgrade.
     pub(crate) fn heal(&mut self, sim: &mut Sim<'_>, now: u64) {
         self.next = u64::MAX;
+        if self.world.plan.shape() == Shape::Sick {
+            self.end_course();
+        }
         for end in std::mem::take(&mut self.ends).into_values() {
             if let End::StartAll(signalled) = &end {
                 self.start_all(sim, signalled, now);
@@ -278,6 +291,9 @@ impl Faults {
                 self.after(now, 20..2_000, End::Release(pair().0, pair().1));
             }
             Kind::HoldAll => self.hold_all(now),
+            Kind::HungDisk | Kind::DropInbound | Kind::DropOutbound | Kind::Deafen | Kind::Mute => {
+                return self.begin_sickness(sim, kind, now);
+            }
             Kind::SlowLink => {
                 let latency = Duration::from_millis(self.rng.random_range(50..400));
                 sim.set_link_max_message_latency(pair().0, pair().1, latency);
@@ -459,28 +475,6 @@ impl Faults {
             });
             sim.bounce(name(node));
         }
-    }
-
-    /// A random node that considers itself the leader of a shard.
-    fn leader(&mut self) -> Option<(usize, ShardId)> {
-        self.world.leaders().choose(&mut self.rng).copied()
-    }
-
-    /// The id of a running node, chosen by index. Ids differ from machine numbers, because nodes join in any order.
-    fn node_id(&self, node: usize) -> u64 {
-        let running = self.world.running();
-        running.get(node % running.len().max(1)).map_or(0, |shared| shared.node().0)
-    }
-
-    /// A random shard from a random node's catalog, with the nodes that hold it and the nodes that do not.
-    fn shard(&mut self) -> Option<(u64, Vec<u64>, Vec<u64>)> {
-        let shared = self.world.running().choose(&mut self.rng).cloned()?;
-        let view = shared.view.load();
-        let shards: Vec<_> = view.shards().cloned().collect();
-        let shard = shards.choose(&mut self.rng)?;
-        let holds: Vec<u64> = shard.nodes().map(|node| node.0).collect();
-        let others = view.members().map(|node| node.node_id).filter(|node| !holds.contains(node)).collect();
-        Some((shard.id().0, holds, others))
     }
 }
 

@@ -18,6 +18,7 @@ mod faults;
 
 mod workloads;
 mod operator;
+mod progress;
 mod watchers;
 mod clients;
 mod times;
@@ -28,6 +29,7 @@ mod world;
 
 mod oracle;
 mod stalls;
+mod sickness;
 
 mod plan;
 mod limits;

@@ -18,6 +18,8 @@ mod ranges_on_quorum;
 mod reads;
 mod state_machine_safety;
 
+use std::collections::BTreeMap;
+
 use kv_proto::ids::ShardId;
 use kv_raft::simulated::{Event, Write};
 use kv_raft::types::{Entry, LeaderId, LogId};
@@ -97,6 +99,11 @@ impl Oracle {
     pub(crate) fn could_lead_alone(&self, node: usize) -> bool {
         let is_alone = |joint: &Joint| joint.iter().all(|voters| voters.len() == 1);
         self.disks.on(node).any(|(shard, disk)| self.commits.membership_on(shard, disk).is_some_and(is_alone))
+    }
+
+    /// The number of elected leaders of each shard.
+    pub(crate) fn elections_by_shard(&self) -> BTreeMap<ShardId, u64> {
+        self.elections.counts()
     }
 
     /// A shard whose last committed configuration is joint.

@@ -42,6 +42,16 @@ pub(crate) enum Kind {
     Loss,
     /// A node's disk gets slow.
     SlowDisk,
+    /// A leader's disk completes nothing for seconds. This and the next four kinds are the [`Kind::SICKNESSES`].
+    HungDisk,
+    /// The connections that the other nodes open to a leader are silent. Its own connections to them work.
+    DropInbound,
+    /// The connections that a leader opens to the other nodes are silent. Their connections to it work.
+    DropOutbound,
+    /// All packets from the other nodes to a leader are dropped.
+    Deafen,
+    /// All packets from a leader to the other nodes are dropped.
+    Mute,
     /// The compactions of two nodes fall behind, so flow control limits writes. Only full seeds have this fault.
     Backlog,
     /// A node's wall clock jumps, by up to ten minutes.
@@ -119,6 +129,18 @@ impl Kind {
     /// The faults that close the connections of a live leader.
     pub(crate) const FALSE_RESETS: [Self; 3] = [Self::ResetOne, Self::ResetPeers, Self::ResetAll];
 
+    /// The faults that leave a node running but unable to work, as often as they are drawn.
+    pub(crate) const SICKNESSES: [Self; 8] = [
+        Self::HungDisk,
+        Self::HungDisk,
+        Self::DropInbound,
+        Self::DropInbound,
+        Self::DropOutbound,
+        Self::DropOutbound,
+        Self::Deafen,
+        Self::Mute,
+    ];
+
     /// The name in a seed's record.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -133,6 +155,11 @@ impl Kind {
             Self::SlowLink => "slow_link",
             Self::Loss => "loss",
             Self::SlowDisk => "slow_disk",
+            Self::HungDisk => "hung_disk",
+            Self::DropInbound => "drop_inbound",
+            Self::DropOutbound => "drop_outbound",
+            Self::Deafen => "deafen",
+            Self::Mute => "mute",
             Self::Backlog => "backlog",
             Self::Clock => "clock",
             Self::ClockBoot => "clock_boot",
@@ -178,12 +205,16 @@ pub(crate) enum Shape {
     Splits,
     /// Any fault.
     Any,
+    /// One node at a time is sick while replicas move, and every shard must keep committing. These seeds have a range of
+    /// their own instead of a digit, and a light load.
+    Sick,
 }
 
 impl Shape {
     /// The shape of a seed.
     pub(crate) fn of(seed: u64) -> Self {
         match seed % 10 {
+            _ if (SICK..SICK + FULL).contains(&seed) => Self::Sick,
             0 => Self::FigureEight,
             1 => Self::Churn,
             2 => Self::LostTail,
@@ -207,6 +238,16 @@ impl Shape {
         let millis = Duration::from_millis;
         match self {
             Self::Any => {}
+            Self::Sick => {
+                (plan.nodes, plan.clients, plan.upgrades, plan.lease_one_in) = (5, 2, false, 1);
+                plan.replicas = if plan.rng("replicas").random_bool(0.15) { 5 } else { 3 };
+                plan.watchers = plan.watchers.min(1);
+                plan.pace = millis(400);
+                // A healed node must catch up before the next one falls sick.
+                plan.snapshot_bytes_per_second = 64 << 20;
+                plan.kinds = vec![Kind::Move, Kind::Move, Kind::Transfer];
+                plan.gap = plan.gap.max(millis(2_000));
+            }
             Self::FigureEight => {
                 (plan.nodes, plan.replicas, plan.clients, plan.plain_clients) = (5, 5, 4, 3);
                 plan.pace = plan.pace.min(millis(20));
@@ -321,8 +362,12 @@ pub(crate) const FULL: u64 = 1 << 50;
 const RESETS: u64 = 1 << 51;
 
 /// Seeds from here on have a [`Focus`] if they are full, which they are from `STALLS + FULL` on, or if their shape is
-/// [`Shape::Splits`]. All fresh seeds are drawn from these. Lower seeds keep their plans.
+/// [`Shape::Splits`]. Lower seeds keep their plans.
 pub(crate) const STALLS: u64 = 1 << 52;
+
+/// Seeds from here on have [`Shape::Sick`]. From `SICK + FULL` on they are full instead, and may have a sick node. Fresh
+/// seeds are drawn from there. Lower seeds keep their plans.
+pub(crate) const SICK: u64 = STALLS + RESETS;
 
 /// Two clocks with opposite skews still agree within `clock_offset_max`.
 const SKEW_MS_MAX: i64 = 220;
@@ -348,7 +393,11 @@ impl Plan {
     pub(crate) fn is_full(&self) -> bool {
         (FULL..RESETS).contains(&self.seed)
             || (RESETS + FULL..STALLS).contains(&self.seed)
-            || self.seed >= STALLS + FULL
+            || self.seed >= STALLS + FULL && self.shape() != Shape::Sick
+    }
+
+    pub(crate) fn shape(&self) -> Shape {
+        Shape::of(self.seed)
     }
 
     /// Whether the seed may have false resets and silent crashes, and switches fast failover. An upgrade ends only in a

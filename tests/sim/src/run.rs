@@ -27,6 +27,7 @@ use crate::limits::Limits;
 use crate::node;
 use crate::operator;
 use crate::plan::{Plan, Shape};
+use crate::progress;
 use crate::times;
 use crate::watchers;
 use crate::workloads;
@@ -131,7 +132,11 @@ impl Run {
         if self.world.plan.has_resets() {
             self.sim.client("switcher", operator::switch_failover(self.world.clone()));
         }
+        if self.world.plan.shape() == Shape::Sick {
+            self.sim.client("progress", progress::run(self.world.clone()));
+        }
         let end = self.now + self.world.plan.ticks;
+        self.world.state.lock().heal_at = end;
         if self.world.plan.focus.is_some() {
             self.world.state.lock().stalls.begin(end);
         }
@@ -379,6 +384,7 @@ impl Run {
             ("recoveries", counts.recoveries),
             ("lasting_keys", state.lasting_keys.len() as u64),
         ]);
+        judged.extend((state.progress.writes > 0).then_some(("progress", state.progress.writes)));
         let mut workloads = BTreeMap::new();
         for (name, judgement) in &state.workloads {
             workloads.insert(*name, judgement.operations);
@@ -394,7 +400,7 @@ impl Run {
         };
         json!({
             "seed": self.world.plan.seed,
-            "shape": format!("{:?}", Shape::of(self.world.plan.seed)),
+            "shape": format!("{:?}", self.world.plan.shape()),
             "focus": self.world.plan.focus.map(|focus| format!("{focus:?}")),
             "simulated_ms": self.now,
             "extended": self.is_extended,
@@ -406,6 +412,7 @@ impl Run {
             "faults": faults,
             "judged": judged,
             "paths": paths,
+            "maxima": state.progress.maxima,
             "workloads": workloads,
             "trace": format!("{:016x}", state.oracle.trace_hash()),
             "violations": state.oracle.violations,

@@ -25,7 +25,7 @@ use kv_workloads::registry::{self, lease_reads};
 use self::backup_operator::BackupOperator;
 use crate::limits::TIMEOUT_MIN;
 use crate::node::{REDIS, REDIS_SHARE};
-use crate::plan::{BULK, BULK_SHARE, ENCRYPTION, ENCRYPTION_SHARE, Kind, Plan};
+use crate::plan::{BULK, BULK_SHARE, ENCRYPTION, ENCRYPTION_SHARE, Kind, Plan, Shape};
 use crate::world::World;
 
 /// Like [`registry::Workload`], with access to the simulated world.
@@ -85,7 +85,7 @@ pub(crate) fn chosen(plan: &Plan) -> impl Iterator<Item = &'static str> {
 fn is_chosen(plan: &Plan, name: &str, share: f64) -> bool {
     let is_drawn = plan.draws(name, share);
     if name == lease_reads::NAME {
-        plan.has_resets() && (is_drawn || plan.kinds.contains(&Kind::Depose))
+        plan.has_resets() && (is_drawn || plan.kinds.contains(&Kind::Depose) || plan.shape() == Shape::Sick)
     } else if name == retries::NAME {
         plan.focus.is_some() && (is_drawn || plan.batch_clients > 0)
     } else {

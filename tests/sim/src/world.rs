@@ -32,6 +32,7 @@ use tokio::sync::Notify;
 
 use crate::oracle::{Loss, Oracle};
 use crate::plan::Plan;
+use crate::sickness::{Hang, Progress};
 use crate::stalls::Stalls;
 
 /// The simulation's state for one machine.
@@ -51,6 +52,7 @@ pub(crate) struct MachineState {
     pub(crate) known_level: u32,
     /// The factor by which the disk is slowed.
     pub(crate) disk: u32,
+    pub(crate) hang: Hang,
     /// The compaction backlog that flow control sees.
     pub(crate) level0_files: u64,
     /// The offset of the wall clock, in milliseconds.
@@ -81,6 +83,7 @@ impl Completed {
 pub(crate) struct State {
     pub(crate) oracle: Oracle,
     pub(crate) stalls: Stalls,
+    pub(crate) progress: Progress,
     pub(crate) machine_states: Vec<MachineState>,
     pub(crate) phase: Phase,
     pub(crate) completed: Completed,
@@ -94,6 +97,8 @@ pub(crate) struct State {
     pub(crate) lasting_keys: Vec<String>,
     /// The simulated time in milliseconds.
     pub(crate) now: u64,
+    /// The time at which the faults end.
+    pub(crate) heal_at: u64,
     /// Whether clients must pause.
     pub(crate) silent: bool,
     /// Whether clients may only read.
@@ -131,6 +136,7 @@ impl World {
         let state = State {
             oracle: Oracle::default(),
             stalls: Stalls::new(&plan),
+            progress: Progress::default(),
             machine_states,
             phase: Phase::Load,
             completed: Completed::default(),
@@ -139,6 +145,7 @@ impl World {
             workloads: BTreeMap::new(),
             lasting_keys: Vec::new(),
             now: 0,
+            heal_at: 0,
             silent: false,
             only_reads: false,
             over: false,
@@ -337,7 +344,10 @@ impl kv_raft::simulated::World for World {
             Disk::Work => Duration::from_millis(2),
             Disk::BeforeWrite | Disk::BeforeAnswer => self.plan.fsync / 2,
         };
-        longest.mul_f64(state.rng.random()) * slow
+        let hang = state.current_machine().map(|machine_state| machine_state.hang);
+        let hang = hang.filter(|hang| step != Disk::Work || hang.stops_all_work);
+        let hung_ms = hang.map_or(0, |hang| hang.until.saturating_sub(state.now));
+        Duration::from_millis(hung_ms) + longest.mul_f64(state.rng.random()) * slow
     }
 
     fn stall(&self, point: &'static str, shard: Option<ShardId>) -> Option<Duration> {

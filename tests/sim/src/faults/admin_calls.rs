@@ -30,6 +30,7 @@ impl Faults {
     pub(super) fn transfer(&mut self) -> bool {
         let Some((shard, holds, _)) = self.shard() else { return false };
         let Some(to) = holds.choose(&mut self.rng).copied() else { return false };
+        self.course.count_order(shard);
         self.order(AdminCall::Transfer { shard, to });
         true
     }
@@ -40,6 +41,7 @@ impl Faults {
         else {
             return false;
         };
+        self.course.count_order(shard);
         self.order(AdminCall::Move { shard, from, to });
         true
     }

@@ -1,13 +1,15 @@
-//! Resets gRPC connections and obstructs new ones, as a proxy or a firewall does. turmoil has no such fault.
+//! Resets or silences gRPC connections and obstructs new ones, as a proxy or a firewall does. turmoil has no such fault.
 //!
-//! A reset fails the end that opened the connection. That end drops its socket, which closes the other end.
+//! A reset fails the end that opened the connection. That end drops its socket, which closes the other end. A silenced
+//! connection never carries anything again, not even its close.
 //!
-//! Not here: choosing the connections (resets); partitions, delays and losses (turmoil).
+//! Not here: choosing the connections (resets, course); partitions, delays and losses (turmoil).
 
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -48,6 +50,8 @@ pub(super) struct Outage {
 struct RouteState {
     /// Shared by the connections that were opened since the last reset.
     reset: CancellationToken,
+    /// Shared by the connections that were opened since the route was last reset or silenced.
+    is_silenced: Arc<AtomicBool>,
     outage: Option<Outage>,
 }
 
@@ -68,11 +72,19 @@ impl Network {
 
     /// Closes the connections of a route. The outage replaces an earlier one.
     pub(super) fn reset(&self, route: Route, outage: Outage) {
-        let next = RouteState { reset: CancellationToken::new(), outage: Some(outage) };
+        let next = RouteState { outage: Some(outage), ..RouteState::default() };
         let previous = self.routes.lock().insert(route, next);
         if let Some(previous) = previous {
             previous.reset.cancel();
         }
+    }
+
+    /// Silences the connections of a route, and leaves new ones unanswered until this time.
+    pub(super) fn silence(&self, route: Route, until: u64) {
+        let mut routes = self.routes.lock();
+        let state = routes.entry(route).or_default();
+        std::mem::take(&mut state.is_silenced).store(true, Ordering::Relaxed);
+        state.outage = Some(Outage { until, refuses: false });
     }
 
     /// Ends all outages.
@@ -99,8 +111,9 @@ impl Network {
             sleep(RETRANSMIT_INTERVAL).await;
         }
         let reset = self.routes.lock().entry(route).or_default().reset.clone();
+        let is_silenced = Arc::clone(&self.routes.lock().entry(route).or_default().is_silenced);
         let socket = TcpStream::connect((host, port)).await?;
-        Ok(Box::new(ResettableStream { socket: Some(socket), reset: Box::pin(reset.cancelled_owned()) }))
+        Ok(Box::new(ResettableStream { socket: Some(socket), reset: Box::pin(reset.cancelled_owned()), is_silenced }))
     }
 }
 
@@ -115,15 +128,26 @@ struct ResettableStream {
     /// `None` after the reset.
     socket: Option<TcpStream>,
     reset: Pin<Box<WaitForCancellationFutureOwned>>,
+    is_silenced: Arc<AtomicBool>,
 }
 
 impl ResettableStream {
-    /// Returns the socket unless it was reset. A later reset wakes the task.
-    fn socket(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TcpStream>> {
+    /// Returns the socket, or `None` if it was silenced. Fails if it was reset. A later reset wakes the task.
+    fn socket(&mut self, context: &mut Context<'_>) -> io::Result<Option<Pin<&mut TcpStream>>> {
         if self.socket.is_some() && self.reset.as_mut().poll(context).is_ready() {
             self.socket = None;
         }
-        self.socket.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::ConnectionReset.into())
+        let socket = self.socket.as_mut().ok_or(io::ErrorKind::ConnectionReset)?;
+        Ok((!self.is_silenced.load(Ordering::Relaxed)).then_some(Pin::new(socket)))
+    }
+}
+
+impl Drop for ResettableStream {
+    fn drop(&mut self) {
+        if self.is_silenced.load(Ordering::Relaxed) {
+            // Dropping the socket would close the other end.
+            std::mem::forget(self.socket.take());
+        }
     }
 }
 
@@ -131,20 +155,20 @@ impl Stream for ResettableStream {}
 
 impl AsyncRead for ResettableStream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().socket(context)?.poll_read(context, buffer)
+        self.get_mut().socket(context)?.map_or(Poll::Pending, |socket| socket.poll_read(context, buffer))
     }
 }
 
 impl AsyncWrite for ResettableStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.get_mut().socket(context)?.poll_write(context, bytes)
+        self.get_mut().socket(context)?.map_or(Poll::Ready(Ok(bytes.len())), |socket| socket.poll_write(context, bytes))
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().socket(context)?.poll_flush(context)
+        self.get_mut().socket(context)?.map_or(Poll::Ready(Ok(())), |socket| socket.poll_flush(context))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().socket(context)?.poll_shutdown(context)
+        self.get_mut().socket(context)?.map_or(Poll::Ready(Ok(())), |socket| socket.poll_shutdown(context))
     }
 }

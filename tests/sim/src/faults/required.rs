@@ -1,15 +1,16 @@
 //! The faults that every full seed has besides its random ones: a partition, a clock jump, compaction backlogs, false
-//! resets, a rolling upgrade, and for leases a stall of all nodes.
+//! resets and a rolling upgrade. Some also have a sick node, and for leases a stall of all nodes.
 //!
 //! Not here: raising the feature level, splits and merges (operator).
 
 use kv_proto::levels::NEWEST;
 use kv_workloads::registry::leases;
 use rand::RngExt as _;
+use rand::seq::IndexedRandom as _;
 use turmoil::Sim;
 
 use super::{End, Faults};
-use crate::plan::{Kind, Plan};
+use crate::plan::{Kind, Plan, SICK};
 use crate::workloads::chosen;
 
 /// The interval between the restarts of two nodes of the old build.
@@ -17,6 +18,9 @@ const RESTART_INTERVAL_MS: u64 = 1_500;
 
 /// The share of the seeds with the lease workload that have a stall. It takes a fifth of their time.
 const STALL_SHARE: f64 = 0.5;
+
+/// The share of the seeds that have a sick node.
+const SICKNESS_SHARE: f64 = 0.5;
 
 /// When these faults are due, in milliseconds of the simulation.
 pub(super) struct Required {
@@ -30,6 +34,9 @@ impl Required {
         let mut kinds = vec![Kind::Partition, Kind::Clock, Kind::Backlog, Kind::Backlog];
         if plan.has_resets() {
             kinds.extend(Kind::FALSE_RESETS);
+        }
+        if plan.seed >= SICK && plan.draws("sickness", SICKNESS_SHARE) {
+            kinds.extend(Kind::SICKNESSES.choose(&mut rng));
         }
         let mut pending: Vec<_> =
             kinds.into_iter().map(|kind| (now + rng.random_range(0..=plan.ticks * 4 / 5), kind)).collect();

@@ -5,7 +5,7 @@
 //! one with the higher replica id is the later. The voters come from the candidate's log, so the check accepts a
 //! majority of any membership that was ever written.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kv_proto::ids::ShardId;
 use kv_raft::types::Vote;
@@ -22,6 +22,15 @@ impl ElectionSafety {
     /// The number of elected leaders.
     pub(super) fn count(&self) -> usize {
         self.0.len()
+    }
+
+    /// The number of elected leaders of each shard.
+    pub(super) fn counts(&self) -> BTreeMap<ShardId, u64> {
+        let mut counts = BTreeMap::new();
+        for (shard, ..) in &self.0 {
+            *counts.entry(*shard).or_default() += 1;
+        }
+        counts
     }
 
     /// Checks a vote that a replica has saved.
