@@ -38,6 +38,9 @@ enum Command {
         /// The load, in groups of 24 clients. The default is the variant's full load, which needs an idle machine.
         #[arg(long, alias = "crews")]
         client_groups: Option<usize>,
+        /// Makes one node at a time sick, and checks that all shards keep accepting writes. All sicknesses take 1.5 minutes.
+        #[arg(long, conflicts_with = "schedule")]
+        sick_nodes: bool,
         /// A schedule file to run instead of a random schedule.
         #[arg(long)]
         schedule: Option<PathBuf>,
@@ -66,10 +69,11 @@ fn length(minutes: f64) -> Result<Duration> {
 #[tokio::main]
 async fn main() -> Result<()> {
     match Arguments::parse().command {
-        Command::Storm { seed, minutes, nodes, variant, client_groups, schedule, history } => {
+        Command::Storm { seed, minutes, nodes, variant, client_groups, sick_nodes, schedule, history } => {
             let schedule = match schedule {
                 Some(file) => Schedule::parse(&fs::read_to_string(&file)?)
                     .with_context(|| format!("reading {}", file.display()))?,
+                None if sick_nodes => Schedule::sick_nodes(seed.unwrap_or_else(kv_tier::seed), nodes, length(minutes)?),
                 None => Schedule::random(seed.unwrap_or_else(kv_tier::seed), nodes, length(minutes)?),
             };
             let client_groups = client_groups.unwrap_or(variant.client_groups());

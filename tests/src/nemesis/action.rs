@@ -7,9 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use kv_checkers::lease_bounds::{STALL_BEGINS, STALL_ENDS};
 use kv_proto::ids::{KeyspaceId, SYSTEM_KEYSPACE};
 use kv_proto::keys::{self, Layout};
@@ -24,12 +25,13 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};
 
-use super::schedule::{Kind, Step, Target};
+use super::schedule::{Kind, Schedule, Step, Target};
 use crate::clients::admin::Admin;
 use crate::cluster::Cluster;
+use crate::faults::bad_disk::BadDisk;
 use crate::faults::clock::{self, ClockFault};
 use crate::faults::network::Network;
-use crate::faults::network::rules::{Link, Party, Rule};
+use crate::faults::network::rules::{self, Link, Party, Rule};
 use crate::load::mixed::ORDERED;
 use crate::load::workloads::keyspace_name;
 
@@ -60,11 +62,38 @@ pub(super) enum Undo {
     Links(u64),
     /// Free the space on the node's disk.
     Disk(usize),
+    /// Let the syncs of this disk continue.
+    Syncs(Arc<BadDisk>),
+}
+
+/// The nodes' disks that can hang, by node number.
+pub(super) type Disks = BTreeMap<usize, Arc<BadDisk>>;
+
+/// Restarts the nodes on disks that can hang, if the schedule needs them.
+pub(super) async fn prepare_disks(cluster: &mut Cluster, schedule: &Schedule) -> Result<Disks> {
+    let has = |kind: Kind| schedule.steps.iter().any(|step| step.kind == kind);
+    let mut disks = Disks::new();
+    if !has(Kind::HangDisk) {
+        return Ok(disks);
+    }
+    ensure!(
+        ![Kind::ClockJump, Kind::ClockBoot, Kind::ClockDrift].into_iter().any(has),
+        "a node preloads only one library: remove either hang-disk or the faults of clocks from the schedule"
+    );
+    for number in 1..=cluster.nodes().count() {
+        let disk = BadDisk::new(&node_directory(cluster, number)?)?;
+        cluster.node_mut(number).preload(Some(disk.library()));
+        disks.insert(number, Arc::new(disk));
+    }
+    cluster.kill_all().await?;
+    cluster.start_all().await?;
+    Ok(disks)
 }
 
 /// Injects a fault. Returns `None` if that is impossible now, and otherwise the action that ends it, if it needs one.
 pub(super) async fn begin(
     cluster: &mut Cluster,
+    disks: &Disks,
     step: &Step,
     keyspace: &str,
     recorder: &Recorder,
@@ -147,6 +176,11 @@ pub(super) async fn begin(
                 Ok(Some(Some(Undo::Disk(number))))
             }
         },
+        Kind::HangDisk => {
+            let disk = disks.get(&number).context("this kind of storm has no disks that can hang")?;
+            disk.hang_syncs()?;
+            Ok(Some(Some(Undo::Syncs(Arc::clone(disk)))))
+        }
         Kind::Transfer => Ok(transfer(cluster, keyspace, random).await.map(|()| None)),
         Kind::Move => Ok(move_replica(cluster, keyspace, random).await.map(|()| None)),
         Kind::Split => Ok(split(cluster, keyspace, random).await.map(|()| None)),
@@ -154,6 +188,8 @@ pub(super) async fn begin(
         Kind::Isolate
         | Kind::Mute
         | Kind::Deafen
+        | Kind::DropInbound
+        | Kind::DropOutbound
         | Kind::CutClients
         | Kind::CutOff
         | Kind::Slow
@@ -184,13 +220,14 @@ pub(super) async fn undo(cluster: &mut Cluster, undo: Undo) -> Result<()> {
         Undo::Clock(number) => set_clock(cluster, number, None).await,
         Undo::StepClock(number) => {
             cluster.node_mut(number).preload(None);
-            clock::step(&clock_directory(cluster, number)?)
+            clock::step(&node_directory(cluster, number)?)
         }
         Undo::Links(fault) => {
             network(cluster)?.rules().end(fault);
             Ok(())
         }
         Undo::Disk(number) => cluster.disk(number).map_or(Ok(()), |disk| disk.empty()),
+        Undo::Syncs(disk) => disk.disarm(),
     }
 }
 
@@ -207,13 +244,13 @@ fn network(cluster: &Cluster) -> Result<&Network> {
     cluster.network().context("a storm needs a cluster whose network can be broken")
 }
 
-fn clock_directory(cluster: &Cluster, number: usize) -> Result<PathBuf> {
+fn node_directory(cluster: &Cluster, number: usize) -> Result<PathBuf> {
     Ok(cluster.node(number).log().parent().context("the log has no parent directory")?.to_owned())
 }
 
 /// Restarts the node with a wrong or the correct clock. A node that is down gets that clock at its next start.
 async fn set_clock(cluster: &mut Cluster, number: usize, wrong: Option<ClockFault>) -> Result<()> {
-    let directory = clock_directory(cluster, number)?;
+    let directory = node_directory(cluster, number)?;
     let node = cluster.node_mut(number);
     node.preload(wrong.map(|wrong| clock::library(wrong, &directory)).transpose()?);
     if node.is_started() {
@@ -245,15 +282,16 @@ fn sever(cluster: &Cluster, number: usize, others: &[Party], random: &mut StdRng
 /// Returns the rule for each direction of each link that a network fault affects.
 fn links(kind: Kind, number: usize, nodes: usize) -> Vec<Link> {
     let victim = Party::Node(number);
-    let others = || (1..=nodes).filter(|other| *other != number).map(Party::Node);
-    let out = |rule: Rule| others().map(move |other| (victim, other, rule)).collect::<Vec<Link>>();
-    let into = |rule: Rule| others().map(move |other| (other, victim, rule)).collect::<Vec<Link>>();
+    let out = |rule: Rule| rules::outbound(number, nodes, rule);
+    let into = |rule: Rule| rules::inbound(number, nodes, rule);
     let clients = |rule: Rule| vec![(Party::Clients, victim, rule), (victim, Party::Clients, rule)];
     let blocked = Rule::blocked();
     match kind {
         Kind::Isolate => [out(blocked), into(blocked)].concat(),
         Kind::Mute => out(blocked),
         Kind::Deafen => into(blocked),
+        Kind::DropInbound => into(Rule::dropped()),
+        Kind::DropOutbound => out(Rule::dropped()),
         Kind::CutClients => clients(blocked),
         Kind::CutOff => [out(blocked), into(blocked), clients(blocked)].concat(),
         Kind::Slow => {
@@ -289,6 +327,7 @@ fn links(kind: Kind, number: usize, nodes: usize) -> Vec<Link> {
         | Kind::ResetAll
         | Kind::SwitchFailover
         | Kind::FillDisk
+        | Kind::HangDisk
         | Kind::Transfer
         | Kind::Move
         | Kind::Split

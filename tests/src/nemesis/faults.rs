@@ -14,7 +14,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::action::{self, Undo};
+use super::action::{self, Disks, Undo};
 use super::schedule::{Kind, Schedule};
 use crate::cluster::Cluster;
 use crate::load::mixed;
@@ -27,6 +27,7 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct Faults {
     random: StdRng,
     recorder: Arc<Recorder>,
+    pub(super) disks: Disks,
     pub(super) injected: BTreeMap<Kind, usize>,
     pub(super) skipped: usize,
     pub(super) overlapping: usize,
@@ -37,7 +38,15 @@ pub(super) struct Faults {
 impl Faults {
     pub(super) fn new(seed: u64, recorder: Arc<Recorder>) -> Self {
         let random = StdRng::seed_from_u64(seed);
-        Self { random, recorder, injected: BTreeMap::new(), skipped: 0, overlapping: 0, undos: vec![] }
+        Self {
+            random,
+            recorder,
+            disks: Disks::new(),
+            injected: BTreeMap::new(),
+            skipped: 0,
+            overlapping: 0,
+            undos: vec![],
+        }
     }
 
     pub(super) async fn run(&mut self, cluster: &mut Cluster, schedule: &Schedule) -> Result<()> {
@@ -46,7 +55,8 @@ impl Faults {
             self.undo_until(cluster, began + step.at).await?;
             sleep_until(began + step.at).await;
             let at = self.recorder.now();
-            let done = action::begin(cluster, step, &schedule.keyspace, &self.recorder, &mut self.random).await;
+            let done =
+                action::begin(cluster, &self.disks, step, &schedule.keyspace, &self.recorder, &mut self.random).await;
             match done.with_context(|| format!("{step} at {:?}", step.at))? {
                 None => self.skipped += 1,
                 Some(undo) => {

@@ -13,6 +13,7 @@ pub mod etcd;
 pub mod storm;
 mod faults;
 mod recovery;
+mod progress;
 mod large;
 mod expiry;
 mod action;

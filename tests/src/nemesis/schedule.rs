@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
 /// The format's version.
@@ -31,6 +32,17 @@ const QUIET_END: Duration = Duration::from_secs(2);
 
 /// The mean interval between the starts of two faults. A minute must have room for every kind.
 const MEAN_INTERVAL_SECONDS: f64 = 1.5;
+
+/// In a schedule that checks progress, the longest time until every shard has accepted a write.
+pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(8);
+/// By how much a sickness outlasts [`PROGRESS_TIMEOUT`].
+const OVERRUN_SECONDS: f64 = 1.5;
+/// The time in which a healed node reconnects and catches up, before the next one falls sick.
+const REST_SECONDS: f64 = 4.0;
+/// How often an alternating node falls sick, and how long it then stays sick and well.
+const FLAPS: u32 = 3;
+const FLAP_SICK_SECONDS: f64 = 4.5;
+const FLAP_WELL_SECONDS: f64 = 1.5;
 
 /// The faults of one storm.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,6 +55,9 @@ pub struct Schedule {
     pub length: Duration,
     /// The keyspace whose leaders and shards the faults hit, from the line `keyspace NAME`. Empty for all keyspaces.
     pub keyspace: String,
+    /// Whether every shard must keep accepting writes, from the line `check progress`. The faults must then leave each
+    /// shard a healthy majority.
+    pub checks_progress: bool,
     /// Sorted by start time.
     pub steps: Vec<Step>,
 }
@@ -136,6 +151,12 @@ kinds! {
     CutClients "cut-clients" true 5.0;
     /// The node is partitioned from all other nodes and from clients.
     CutOff "cut-off" true 5.0;
+    /// The connections that other nodes open to the node are silent, while its own connections to them work.
+    DropInbound "drop-inbound" true 5.0;
+    /// The connections that the node opens to other nodes are silent, while their connections to it work.
+    DropOutbound "drop-outbound" true 5.0;
+    /// All syncs of the node wait. A schedule cannot combine this with faults of clocks, so random ones do not draw it.
+    HangDisk "hang-disk" true 5.0;
     /// All traffic to and from the node is delayed by 60 ms.
     Slow "slow" true 6.0;
     /// The node's links to other nodes are limited to 256 KiB/s.
@@ -170,15 +191,23 @@ kinds! {
     Merge "merge" false 0.0;
 }
 
+impl Kind {
+    /// The faults that leave a node running but unable to work.
+    pub const SICKNESSES: [Self; 5] = [Self::HangDisk, Self::DropInbound, Self::DropOutbound, Self::Deafen, Self::Mute];
+
+    /// The faults that [`Schedule::random`] leaves out.
+    const NOT_RANDOM: [Self; 4] = [Self::PauseAll, Self::HangDisk, Self::DropInbound, Self::DropOutbound];
+}
+
 impl Schedule {
-    /// Draws a schedule from a seed: overlapping faults of all kinds but `pause-all`, each about as often.
+    /// Draws a schedule from a seed: overlapping faults of nearly all kinds, each about as often.
     #[must_use]
     pub fn random(seed: u64, nodes: usize, length: Duration) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let (mut steps, mut at, mut bag) = (vec![], 1.0, vec![]);
         while at + QUIET_END.as_secs_f64() < length.as_secs_f64() {
             if bag.is_empty() {
-                bag = Kind::ALL.iter().copied().filter(|kind| *kind != Kind::PauseAll).collect();
+                bag = Kind::ALL.iter().copied().filter(|kind| !Kind::NOT_RANDOM.contains(kind)).collect();
             }
             let kind = bag.swap_remove(random.random_range(0..bag.len()));
             let target = kind.has_target().then(|| match random.random_range(0..10) {
@@ -190,7 +219,42 @@ impl Schedule {
             steps.push(Step { at: tenths(at), kind, target, lasts: tenths(lasts) });
             at += random.random_range(0.2..2.0 * MEAN_INTERVAL_SECONDS);
         }
-        Self { seed, nodes, length, keyspace: String::new(), steps }
+        Self { seed, nodes, length, keyspace: String::new(), checks_progress: false, steps }
+    }
+
+    /// Draws a schedule in which one node at a time is sick for longer than [`PROGRESS_TIMEOUT`], or alternates between
+    /// sick and well. Meanwhile replicas move and fast failover is switched. It checks progress.
+    #[must_use]
+    pub fn sick_nodes(seed: u64, nodes: usize, length: Duration) -> Self {
+        let mut random = StdRng::seed_from_u64(seed);
+        let step = |at, kind, target, lasts| Step { at: tenths(at), kind, target, lasts: tenths(lasts) };
+        let mut steps: Vec<Step> = Vec::new();
+        let mut bag: Vec<(Kind, u32)> = Vec::new();
+        let mut at = REST_SECONDS;
+        loop {
+            if bag.is_empty() {
+                let flapping = Kind::SICKNESSES.choose(&mut random).map(|kind| (*kind, FLAPS));
+                bag = Kind::SICKNESSES.into_iter().map(|kind| (kind, 1)).chain(flapping).collect();
+            }
+            let (kind, times) = bag.swap_remove(random.random_range(0..bag.len()));
+            let (target, sick, well) = if times == 1 {
+                (Target::Leader, PROGRESS_TIMEOUT.as_secs_f64() + OVERRUN_SECONDS, 0.0)
+            } else {
+                (Target::Node(random.random_range(1..=nodes)), FLAP_SICK_SECONDS, FLAP_WELL_SECONDS)
+            };
+            let end = at + f64::from(times) * (sick + well) - well;
+            if end + QUIET_END.as_secs_f64() > length.as_secs_f64() {
+                break;
+            }
+            steps.extend(random.random_bool(0.5).then(|| step(at - 1.0, Kind::SwitchFailover, None, 0.0)));
+            steps.extend((0..times).map(|turn| step(at + f64::from(turn) * (sick + well), kind, Some(target), sick)));
+            // One move is under way when the node falls sick, and another begins soon after. A request may take seconds,
+            // and must not delay the end of the sickness.
+            steps.extend([at - 0.2, at + random.random_range(1.0..3.0)].map(|at| step(at, Kind::Move, None, 0.0)));
+            at = end + REST_SECONDS;
+        }
+        steps.sort_by_key(|step| step.at);
+        Self { seed, nodes, length, keyspace: String::new(), checks_progress: true, steps }
     }
 
     /// Parses the text format.
@@ -198,7 +262,14 @@ impl Schedule {
     /// # Errors
     /// Names the first invalid line.
     pub fn parse(text: &str) -> Result<Self> {
-        let mut schedule = Self { seed: 0, nodes: 3, length: Duration::ZERO, keyspace: String::new(), steps: vec![] };
+        let mut schedule = Self {
+            seed: 0,
+            nodes: 3,
+            length: Duration::ZERO,
+            keyspace: String::new(),
+            checks_progress: false,
+            steps: vec![],
+        };
         let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
         let mut lines = lines.enumerate().filter(|(_, line)| !line.is_empty());
         let (_, first) = lines.next().context("the schedule is empty")?;
@@ -218,6 +289,7 @@ impl Schedule {
             ["nodes", nodes] => self.nodes = nodes.parse()?,
             ["seconds", seconds] => self.length = Duration::try_from_secs_f64(seconds.parse()?)?,
             ["keyspace", name] => self.keyspace = (*name).to_owned(),
+            ["check", "progress"] => self.checks_progress = true,
             [at, kind, rest @ ..] => self.steps.push(step(at, kind, rest)?),
             [_] | [] => bail!("the line has only one word"),
         }
@@ -259,6 +331,9 @@ impl fmt::Display for Schedule {
         if !self.keyspace.is_empty() {
             writeln!(f, "keyspace {}", self.keyspace)?;
         }
+        if self.checks_progress {
+            writeln!(f, "check progress")?;
+        }
         self.steps.iter().try_for_each(|step| writeln!(f, "{:.1} {step}", step.at.as_secs_f64()))
     }
 }
@@ -295,10 +370,26 @@ mod tests {
         for seed in 0..50 {
             let steps = Schedule::random(seed, 4, Duration::from_secs(60)).steps;
             let kinds: BTreeSet<Kind> = steps.iter().map(|step| step.kind).collect();
-            assert_eq!(kinds.len(), Kind::ALL.len() - 1, "seed {seed}");
+            assert_eq!(kinds.len(), Kind::ALL.len() - Kind::NOT_RANDOM.len(), "seed {seed}");
             let overlaps = steps.iter().zip(steps.iter().skip(1)).filter(|(one, next)| next.at < one.at + one.lasts);
             assert!(overlaps.count() >= 5, "seed {seed}");
             assert!(steps.iter().all(|step| step.at + step.lasts <= Duration::from_secs(58)), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn a_schedule_of_sick_nodes_has_every_sickness_and_one_at_a_time() {
+        for seed in 0..50 {
+            let schedule = Schedule::sick_nodes(seed, 5, Duration::from_secs(90));
+            assert_eq!(Schedule::parse(&schedule.to_string()).unwrap(), schedule);
+            let sick: Vec<&Step> = schedule.steps.iter().filter(|step| Kind::SICKNESSES.contains(&step.kind)).collect();
+            let lasting = sick.iter().filter(|step| step.lasts > PROGRESS_TIMEOUT).map(|step| step.kind);
+            assert_eq!(lasting.collect::<BTreeSet<_>>(), BTreeSet::from(Kind::SICKNESSES), "seed {seed}");
+            assert_eq!(sick.len(), Kind::SICKNESSES.len() + FLAPS as usize, "seed {seed}");
+            assert!(
+                sick.iter().zip(sick.iter().skip(1)).all(|(one, next)| one.at + one.lasts < next.at),
+                "seed {seed}"
+            );
         }
     }
 

@@ -17,11 +17,13 @@ use kv_workloads::context::Judgement;
 use kv_workloads::recorder::Recorder;
 use serde_json::json;
 
+use super::action;
 use super::expiry::ExpiryCheck;
 use super::faults::Faults;
 use super::large::LargeEntryReader;
+use super::progress::{Progress, ProgressCheck};
 use super::recovery::{self, Recovery};
-use super::schedule::{Kind, Schedule};
+use super::schedule::{Kind, PROGRESS_TIMEOUT, Schedule};
 use crate::campaign::Campaign;
 use crate::clients::language::Language;
 use crate::cluster::Cluster;
@@ -64,6 +66,8 @@ pub struct Storm {
     pub early_elections: usize,
     /// The time from the end of all faults until every shard accepted a write.
     pub served_after: Duration,
+    /// The progress during the faults, if the schedule checks it.
+    progress: Option<Progress>,
     /// The recovery times of the leaders that were killed after the schedule.
     leader_kills: Vec<Recovery>,
     /// The verdict on the main history.
@@ -133,6 +137,7 @@ pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: MixedLoad) ->
 
 /// Like [`run`], on a cluster that already has the load's keyspaces.
 pub(super) async fn run_prepared(cluster: &mut Cluster, schedule: &Schedule, load: MixedLoad) -> Result<StormRecord> {
+    let disks = action::prepare_disks(cluster, schedule).await?;
     let recorder = Arc::new(Recorder::new(schedule.seed));
     let client = mixed::client(&cluster.endpoints()).connect().await?;
     let languages = load.languages.clone();
@@ -143,7 +148,13 @@ pub(super) async fn run_prepared(cluster: &mut Cluster, schedule: &Schedule, loa
     let large = LargeEntryReader::start(&client, cluster.endpoints()).await?;
     let expiry = ExpiryCheck::start(&client).await?;
     let mut faults = Faults::new(schedule.seed, recorder.clone());
+    faults.disks = disks;
+    let progress = if schedule.checks_progress { Some(ProgressCheck::start(cluster).await?) } else { None };
     faults.run(cluster, schedule).await?;
+    let progress = match progress {
+        Some(check) => Some(check.finish(cluster).await?),
+        None => None,
+    };
     let under_faults =
         recorder.with(|history| history.operations.iter().filter(|operation| operation.complete.is_some()).count());
     let early_elections = logs::early_elections(cluster.nodes())?;
@@ -170,6 +181,7 @@ pub(super) async fn run_prepared(cluster: &mut Cluster, schedule: &Schedule, loa
         overlapping,
         early_elections,
         served_after,
+        progress,
         leader_kills,
         verdict: verdict::judge(&history),
         workloads,
@@ -216,6 +228,11 @@ impl Storm {
         campaign.check_time("the recovery from a storm", self.served_after, kv_tier::limit(RECOVERY_TIME_MAX));
         for kill in &self.leader_kills {
             campaign.check_time("the recovery from a leader kill", kill.busy_client, kv_tier::limit(FAILOVER_TIME_MAX));
+        }
+        if let Some(progress) = self.progress {
+            campaign.describe(json!({"slowest_write_ms": progress.slowest.as_millis(), "terms": progress.terms}));
+            campaign.check_time("a write beside a sick node", progress.slowest, kv_tier::limit(PROGRESS_TIMEOUT));
+            progress.check_elections(&self.injected)?;
         }
         ensure!(self.faults() > 0, "no fault was possible");
         for (property, judged) in &self.verdict.judged {
@@ -289,6 +306,12 @@ impl fmt::Display for Storm {
             self.served_after,
             self.leader_kills.iter().map(|recovery| recovery.busy_client).collect::<Vec<_>>()
         )?;
+        if let Some(Progress { slowest, terms }) = self.progress {
+            writeln!(
+                f,
+                "during the faults, the slowest write took {slowest:?}, and a shard began up to {terms} terms"
+            )?;
+        }
         write!(f, "{}", self.verdict)?;
         for (name, Judgement { operations, violations, .. }) in &self.workloads {
             write!(f, "\nworkload {name}: {operations} operations judged; violations: {}", violations.len())?;

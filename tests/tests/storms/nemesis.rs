@@ -54,6 +54,16 @@ async fn false_resets_violate_no_guarantee() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: another storm; the gate's simulation checks progress under the same faults"]
+async fn every_shard_accepts_writes_while_one_node_is_sick() -> Result<()> {
+    let _alone = gate::only_storm().await;
+    let schedule = Schedule::sick_nodes(kv_tier::seed(), 5, Duration::from_secs(90));
+    let replay = format!("replay: just nemesis {} 1.5 --nodes 5 --sick-nodes", schedule.seed);
+    let load = MixedLoad::of_storm(schedule.seed, schedule.length);
+    Variant::Plain.run(Variant::Plain.kind(), &schedule, load, None).await.context(replay)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn counters_and_range_calls_are_exact_in_a_storm_with_splits_and_merges() -> Result<()> {
     let _alone = gate::only_storm().await;
     let schedule = Schedule::random(kv_tier::seed(), 4, Duration::from_secs(kv_tier::choose(15, 60)));
