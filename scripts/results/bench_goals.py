@@ -94,6 +94,18 @@ def _background_work() -> Iterator[Goal]:
     ]:
         yield Goal(f"failover, {title}: median pause of writes", source, at_most=bound, judges_median=True)
     yield Goal("failover, `kill -9`: worst pause of writes", pause, at_most=2000)
+    for title, load, bound in [
+        ("its disk hangs", "hung disk", 5000),
+        ("connections to it are dropped", "inbound dropped", 3000),
+        ("connections from it are dropped", "outbound dropped", 3000),
+    ]:
+        source = Source("sick-node", load, "pause of writes", "kv etcd")
+        yield Goal(f"sick leader, {title}: worst pause of writes", source, at_most=bound)
+    source = Source("sick-node", "slow disk", "time until it leads nothing")
+    yield Goal("sick leader, 500 ms per sync: time until it leads nothing", source, at_most=45)
+    source = Source("sick-node", "two lost", "time until repair starts")
+    title = "five replicas: time until repair starts with two nodes lost / with one"
+    yield Goal(title, source, at_most=1.2, baseline=replace(source, load="one lost"))
     source = Source("rejoin", "stale", "time to the first write")
     yield Goal("two nodes return while DNS is stale: time to the first write", source, at_most=3000)
     yield Goal("expiry: seconds from the last expiry to its removal", Source("expiry", "removal", "time"), at_most=15)

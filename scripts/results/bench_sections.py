@@ -45,6 +45,15 @@ FAILOVER = {
     "kv rest": "REST",
     "kv etcd": "etcd API",
 }
+SICK_NODE = {
+    **FAILOVER,
+    "hung disk": "its disk hangs",
+    "inbound dropped": "connections to it are dropped",
+    "outbound dropped": "connections from it are dropped",
+    "slow disk": "its disk takes 500 ms per sync",
+    "one lost": "one",
+    "two lost": "two",
+}
 REJOIN = {
     "stale and silent": "stale, and the old addresses do not answer",
     "hanging": "lookups hang",
@@ -164,6 +173,47 @@ SECTIONS = {
             "Each client waits {interval_ms} ms between its writes, which a pause includes.",
             "The etcd client sends an unanswered write again every {etcd_hedge_ms} ms, on both systems.",
             "In the first table, kv has its Rust client.",
+        ],
+    ),
+    "sick-node": Section(
+        [
+            Table(
+                ["pause of writes"],
+                systems=["kv etcd"],
+                baseline="etcd",
+                load_header="the leader's fault",
+                titles={**SICK_NODE, "kv etcd": KV},
+                timeout="timeout_ms",
+            ),
+            Table(
+                ["time until it leads nothing"],
+                baseline="etcd",
+                load_header="the leader's fault",
+                titles=SICK_NODE,
+                timeout="timeout_s",
+            ),
+            Table(
+                ["time until repair starts"],
+                load_header="nodes lost of seven, with five replicas",
+                titles=SICK_NODE,
+                timeout="timeout_s",
+            ),
+            Table(
+                ["pause of writes"],
+                ["errors"],
+                systems=[KV, "kv redis", "kv rest"],
+                load_header="the leader's fault",
+                system_header="kv's other clients",
+                titles={**SICK_NODE, KV: "Rust"},
+                timeout="timeout_ms",
+            ),
+        ],
+        [
+            "In the first table, both systems have the same etcd client at a healthy node.",
+            "It waits {interval_ms} ms between its writes, and sends an unanswered write again every "
+            "{etcd_hedge_ms} ms.",
+            "A round gives up after {timeout_s} s.",
+            "The time until repair starts includes a `node_silence_max` of {silence_s} s.",
         ],
     ),
     "rejoin": Section(

@@ -3,8 +3,9 @@
 Not here: the tables that each benchmark has (bench_sections).
 """
 
+import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
@@ -36,6 +37,8 @@ class Table:
     titles: Mapping[str, str] = field(default_factory=dict)
     load_header: str = "load"
     system_header: str = "system"
+    # The parameter with the figure that a round records if it gave up waiting. Such a figure has no ratio.
+    timeout: str | None = None
 
 
 def number(value: float, digits: int = 3) -> str:
@@ -49,11 +52,11 @@ def exact(value: float) -> str:
     return f"{value:,.0f}" if value == int(value) else number(value)
 
 
-def span(rounds: Sequence[float]) -> str:
+def span(rounds: Sequence[float], show: Callable[[float], str] = number) -> str:
     """The range of the rounds. Empty if there is only one."""
     if len(rounds) < 2:
         return ""
-    return " to ".join(unique([number(min(rounds)), number(max(rounds))]))
+    return " to ".join(unique([show(min(rounds)), show(max(rounds))]))
 
 
 def ratio(rounds: Sequence[float], baseline: Sequence[float]) -> float | None:
@@ -108,6 +111,13 @@ class _Columns:
     def is_side_by_side(self) -> bool:
         return len(self.spec.systems) == 1
 
+    @property
+    def timeout(self) -> float:
+        return self.run.parameters.get(self.spec.timeout or "", math.inf)
+
+    def show(self, value: float) -> str:
+        return number(value) if value < self.timeout else f"over {number(value)}"
+
     def title(self, name: str) -> str:
         return self.spec.titles.get(name) or self.run.names.get(name) or (exact(int(name)) if name.isdigit() else name)
 
@@ -136,8 +146,10 @@ class _Columns:
             sides = [(f"{title}: {measure}" if measure else title, own), (self.title(baseline), others)]
         columns = []
         for title, side in sides:
-            columns += [[title, *(number(median(one)) if one else "" for one in side)], ["range", *map(span, side)]]
-        ratios = (ratio(*pair) for pair in zip(own, others, strict=True))
+            columns.append([title, *(self.show(median(one)) if one else "" for one in side)])
+            columns.append(["range", *(span(one, self.show) for one in side)])
+        pairs = zip(own, others, strict=True)
+        ratios = (None if self.timeout in [*one, *other] else ratio(one, other) for one, other in pairs)
         digits = 3 if self.spec.has_verdicts else 2
         columns.append(["ratio", *("" if value is None else significant(value, digits) for value in ratios)])
         if self.spec.has_verdicts:

@@ -133,6 +133,11 @@ class Tables(unittest.TestCase):
         text = render(Run("", [row("one", 60_000), row("eight", 45_000)]), Table(["keys"], systems=(), baseline="one"))
         self.assertEqual(text.splitlines()[2:], ["| put | one | 60,000 | 1.0 |", "| put | eight | 45,000 | 0.75 |"])
 
+    def test_a_round_that_gave_up_is_a_lower_bound_without_a_ratio(self) -> None:
+        run = Run("", [row("kv", 30, 31), row("etcd", 20, 60, 60)], parameters={"limit": 60})
+        text = render(run, Table(["keys"], baseline="etcd", timeout="limit"))
+        self.assertEqual(text.splitlines()[2:], ["| put | 30.5 | 30 to 31 | over 60 | 20 to over 60 |"])
+
     def test_a_missing_baseline_has_no_columns(self) -> None:
         run, table = Run("", [row("kv", 3)]), Table(["keys"], baseline="etcd")
         self.assertEqual(render(run, table), "| load | keys/s |\n|---|--:|\n| put | 3 |")

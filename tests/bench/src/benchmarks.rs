@@ -77,7 +77,7 @@ const fn row(
 /// In the order in which they run and are repeated: the README's figures come first. Rounds of 31 s span a node's
 /// default `flush_interval`. The writes of `on-disk` and `dev` fill a memtable within a shorter round.
 #[rustfmt::skip]
-pub(crate) const BENCHMARKS: [Benchmark; 35] = [
+pub(crate) const BENCHMARKS: [Benchmark; 36] = [
     row("etcd", Standard, 1150, Some((3, 31.0)), "puts, gets, a mix and batches on kv and on etcd"),
     row("shards", Standard, 380, Some((3, 10.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
     row("security", Standard, 390, Some((3, 10.0)), "insecure, secure and encrypted clusters"),
@@ -96,6 +96,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 35] = [
     row("reconnects", Standard, 100, UNTIMED, "10,000 clients connect to the new leader at once after a failover"),
     row("on-disk", Standard, 280, Some((3, 10.0)), "ten times more data than memory, and replacing a node"),
     row("failover", Standalone, 270, None, "the pause of writes when a leader is killed or frozen, beside etcd"),
+    row("sick-node", Standalone, 600, UNTIMED, "a leader's disk hangs or is slow, or a firewall hides it, beside etcd"),
     row("rejoin", Standalone, 100, UNTIMED, "writes after two nodes return at new addresses, with stale DNS"),
     row("payments", Standalone, 120, Some((3, 5.0)), "bounded add on one shard, beside blind puts and PostgreSQL"),
     row("contention", Standalone, 130, Some((3, 8.0)), "transactions on two keys, at their peak and at ten times it"),
@@ -177,6 +178,10 @@ impl Benchmark {
                 run.round_count = kills as u64;
                 let rounds = Rounds { count: run.round_count, ..rounds };
                 failover::measure(lines, rounds, start_etcd(arguments).await?).await?
+            }
+            "sick-node" => {
+                let etcd = (arguments.etcd != "none").then(|| Path::new(&arguments.etcd));
+                rounds.repeat(async || failover::sick_node::measure(lines, etcd).await).await?
             }
             "rejoin" => rounds.repeat(async || rejoin::measure(lines).await).await?,
             "payments" => rounds.repeat(async || payments::measure(lines, rounds).await).await?,

@@ -10,6 +10,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use kv_tests::faults::disk::SmallDisk;
+use kv_tests::faults::network::Network;
 use kv_tests::ports::free_port;
 use kv_tests::wait;
 use tempfile::TempDir;
@@ -24,6 +26,9 @@ const MEMBERS: usize = 3;
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// etcd's storage quota. A run could reach the default, but stays far below this.
 const QUOTA_BYTES: u64 = 8 << 30;
+
+/// The size of a member's disk in a breakable cluster, as for kv.
+const DISK_MEBIBYTES: u64 = 1024;
 
 /// etcd's default.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,25 +49,60 @@ pub(crate) struct Etcd {
     /// Each member's command, which also restarts it.
     commands: Vec<Command>,
     addresses: Vec<String>,
+    network: Option<Network>,
+    /// Unmounted before the directory is removed.
+    _disks: Vec<SmallDisk>,
     directory: TempDir,
+}
+
+/// The ports of one member.
+struct Member {
+    client_port: u16,
+    peer_port: u16,
+    /// The address at which the other members reach the peer port.
+    advertised: String,
 }
 
 impl Etcd {
     /// Starts the members and waits for a leader.
     pub(crate) async fn start(binary: &Path) -> Result<Self> {
+        Self::launch(binary, false).await
+    }
+
+    /// Like [`Etcd::start`], with the proxies and disks of a breakable kv cluster. Member `i` is node `i + 1` in the
+    /// rules of the network.
+    pub(crate) async fn start_breakable(binary: &Path) -> Result<Self> {
+        Self::launch(binary, true).await
+    }
+
+    async fn launch(binary: &Path, is_breakable: bool) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("kv-bench-etcd-").tempdir()?;
-        let ports = (0..MEMBERS).map(|_| Ok((free_port()?, free_port()?))).collect::<Result<Vec<_>>>()?;
-        let peers: Vec<String> =
-            ports.iter().enumerate().map(|(number, (_, peer))| format!("n{number}=http://127.0.0.1:{peer}")).collect();
+        let mut network = is_breakable.then(|| Network::new(directory.path().to_owned()));
+        let mut members = Vec::new();
+        let mut disks = Vec::new();
+        for number in 0..MEMBERS {
+            let peer_port = free_port()?;
+            let mut advertised = format!("127.0.0.1:{peer_port}");
+            if let Some(network) = &mut network {
+                advertised = network.add(number + 1, &advertised).await?;
+                disks.extend(SmallDisk::mount(&data_directory(directory.path(), number), DISK_MEBIBYTES)?);
+            }
+            members.push(Member { client_port: free_port()?, peer_port, advertised });
+        }
+        let peers: Vec<String> = members
+            .iter()
+            .enumerate()
+            .map(|(number, member)| format!("n{number}=http://{}", member.advertised))
+            .collect();
         let mut children = Vec::new();
         let mut commands = Vec::new();
-        for (number, (client, peer)) in ports.iter().enumerate() {
-            let mut command = command(binary, directory.path(), number, *client, *peer, &peers.join(","))?;
+        for (number, member) in members.iter().enumerate() {
+            let mut command = command(binary, directory.path(), number, member, &peers.join(","))?;
             children.push(command.spawn().with_context(|| format!("starting {}", binary.display()))?);
             commands.push(command);
         }
-        let addresses = ports.iter().map(|(client, _)| format!("127.0.0.1:{client}")).collect();
-        let etcd = Self { children, commands, addresses, directory };
+        let addresses = members.iter().map(|member| format!("127.0.0.1:{}", member.client_port)).collect();
+        let etcd = Self { children, commands, addresses, network, _disks: disks, directory };
         etcd.await_leader().await?;
         Ok(etcd)
     }
@@ -95,7 +135,26 @@ impl Etcd {
     }
 
     pub(crate) fn data_directories(&self) -> Vec<PathBuf> {
-        (0..MEMBERS).map(|number| self.directory.path().join(format!("n{number}"))).collect()
+        (0..MEMBERS).map(|number| data_directory(self.directory.path(), number)).collect()
+    }
+
+    /// The network between the members of a breakable cluster.
+    pub(crate) fn network(&self) -> Option<&Network> {
+        self.network.as_ref()
+    }
+
+    /// The id of the leader that the member with this index knows, or 0.
+    pub(crate) async fn leader_id(&self, member: usize) -> Result<u64> {
+        let address = self.addresses.get(member).context("no such member")?;
+        Ok(status(connect(address).await?).await?.leader)
+    }
+
+    /// Kills the members, and waits until they have released their disks.
+    pub(crate) async fn stop(mut self) -> Result<()> {
+        for child in &mut self.children {
+            child.kill().await?;
+        }
+        Ok(())
     }
 
     /// Process ids.
@@ -157,9 +216,15 @@ impl Etcd {
     }
 }
 
-fn command(binary: &Path, directory: &Path, number: usize, client: u16, peer: u16, peers: &str) -> Result<Command> {
+/// The proxies recognise a node's process by this form of path in its command line.
+fn data_directory(directory: &Path, number: usize) -> PathBuf {
+    directory.join(format!("node{}/data", number + 1))
+}
+
+fn command(binary: &Path, directory: &Path, number: usize, member: &Member, peers: &str) -> Result<Command> {
     let log = File::create(directory.join(format!("n{number}.log")))?;
-    let data: PathBuf = directory.join(format!("n{number}"));
+    let data = data_directory(directory, number);
+    let Member { client_port: client, peer_port: peer, advertised } = member;
     let mut command = Command::new(binary);
     // Ignore etcd settings in the user's environment.
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
@@ -172,7 +237,7 @@ fn command(binary: &Path, directory: &Path, number: usize, client: u16, peer: u1
     for (flag, port) in [("listen-client", client), ("advertise-client", client), ("listen-peer", peer)] {
         command.arg(format!("--{flag}-urls=http://127.0.0.1:{port}"));
     }
-    command.arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{peer}"));
+    command.arg(format!("--initial-advertise-peer-urls=http://{advertised}"));
     command.arg(format!("--initial-cluster={peers}")).arg("--initial-cluster-state=new");
     command.args(["--logger=zap", "--log-level=error"]).arg(format!("--quota-backend-bytes={QUOTA_BYTES}"));
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).kill_on_drop(true);

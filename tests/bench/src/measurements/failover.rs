@@ -2,8 +2,10 @@
 //!
 //! Invariants: kv's victim leads every shard, including the catalog. The nodes take turns as the victim.
 //!
-//! Not here: durability of acknowledged writes (`tests/tests/cluster/node_crashes.rs`).
+//! Not here: leaders that keep running but cannot work (`sick_node`); durability of acknowledged writes
+//! (`tests/tests/cluster/node_crashes.rs`).
 
+pub(crate) mod sick_node;
 mod writers;
 mod fault;
 
@@ -12,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
-use kv_client::Keyspace;
+use kv_client::{Client, Keyspace};
 use kv_proto::etcd::DEFAULT_KEYSPACE as ETCD_KEYSPACE;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, SetBalanceRequest};
 use kv_tests::cluster::Cluster;
@@ -21,7 +23,7 @@ use kv_tests::wait;
 use tokio::time::sleep;
 
 use self::fault::Fault;
-use self::writers::{ETCD_HEDGE_INTERVAL, KEYSPACE, PAUSE, WARM_UP, WRITE_INTERVAL, Writer};
+use self::writers::{ETCD, ETCD_HEDGE_INTERVAL, KEYSPACE, PAUSE, WARM_UP, WRITE_INTERVAL, Writer};
 use crate::etcd::Etcd;
 use crate::measurements::footprint::leaders;
 use crate::measurements::redis::connection::Connection;
@@ -60,7 +62,7 @@ pub(crate) async fn measure(lines: &[String], rounds: Rounds, mut etcd: Option<E
     for scenario in SCENARIOS {
         results.merge(scenario.on_kv(settings.clone(), rounds).await?);
         if let (Some(etcd), None) = (&mut etcd, scenario.fast_failover) {
-            results.set_name("etcd", &etcd.version().await?);
+            results.set_name(ETCD, &etcd.version().await?);
             results.merge(rounds.repeat(async || scenario.on_etcd(etcd).await).await?);
         }
     }
@@ -71,26 +73,16 @@ pub(crate) async fn measure(lines: &[String], rounds: Rounds, mut etcd: Option<E
 
 impl Scenario {
     async fn on_kv(&self, settings: Settings, rounds: Rounds) -> Result<Results> {
-        let plain = |name| CreateKeyspaceRequest { fast_failover: self.fast_failover, ..keyspace_request(name, 1) };
-        let store = CreateKeyspaceRequest { etcd: true, kind: KeyspaceKind::Range.into(), ..plain(ETCD_KEYSPACE) };
-        let keyspaces = vec![plain(KEYSPACE), plain("redis0"), store];
-        let mut cluster = start(settings.etcd_port(ETCD_KEYSPACE), keyspaces).await?;
-        let redis_addresses = cluster.enable_redis_ports().await?;
+        let (mut cluster, redis_addresses) = start_with_all_ports(settings, self.fast_failover).await?;
         let mut victim = NODES;
         let round = async || {
             victim = next_node(victim);
             let survivor = next_node(victim);
             lead_all(&cluster, victim).await?;
             let client = cluster.client().await?;
-            let redis_address = redis_addresses.get(survivor - 1).context("every node has a Redis port")?;
-            let mut writers = [
-                (KV, Writer::Rust(client.keyspace(KEYSPACE))),
-                ("kv redis", Writer::Redis(Connection::open(redis_address).await?)),
-                ("kv rest", Writer::Rest { address: cluster.node(survivor).http_address() }),
-                ("kv etcd", Writer::etcd(&cluster.etcd_address(survivor, ETCD_KEYSPACE)).await?),
-            ];
+            let mut writers = kv_writers(&cluster, &client, &redis_addresses, survivor).await?;
             let pid = cluster.node(victim).pid().context("the leader is not running")?;
-            let results = writers::measure(self.name, &mut writers, self.fault, pid).await?;
+            let results = self.inject(&mut writers, pid).await?;
             restart(&mut cluster, victim).await?;
             client.close().await;
             Ok(results)
@@ -103,12 +95,43 @@ impl Scenario {
     async fn on_etcd(&self, etcd: &mut Etcd) -> Result<Results> {
         let leader = etcd.await_leader().await?;
         let survivor = etcd.addresses().iter().cycle().nth(leader + 1).context("there are members")?;
-        let mut writers = [("etcd", Writer::etcd(survivor).await?)];
+        let mut writers = [(ETCD, Writer::etcd(survivor).await?)];
         let pid = *etcd.pids().get(leader).context("the leader is not running")?;
-        let results = writers::measure(self.name, &mut writers, self.fault, pid).await?;
+        let results = self.inject(&mut writers, pid).await?;
         etcd.restart(leader).await?;
         Ok(results)
     }
+
+    async fn inject(&self, writers: &mut [(&str, Writer)], pid: u32) -> Result<Results> {
+        let (results, ports) = writers::measure(self.name, writers, async { self.fault.inject(pid) }).await?;
+        ports.release().await?;
+        Ok(results)
+    }
+}
+
+/// Starts a cluster with a keyspace for each of the [`kv_writers`]. Also returns the addresses of its Redis ports.
+async fn start_with_all_ports(settings: Settings, fast_failover: Option<bool>) -> Result<(Cluster, Vec<String>)> {
+    let plain = |name| CreateKeyspaceRequest { fast_failover, ..keyspace_request(name, 1) };
+    let store = CreateKeyspaceRequest { etcd: true, kind: KeyspaceKind::Range.into(), ..plain(ETCD_KEYSPACE) };
+    let mut cluster = start(settings.etcd_port(ETCD_KEYSPACE), vec![plain(KEYSPACE), plain("redis0"), store]).await?;
+    let redis_addresses = cluster.enable_redis_ports().await?;
+    Ok((cluster, redis_addresses))
+}
+
+/// The Rust client, and a client of each other protocol at the node `survivor`.
+async fn kv_writers(
+    cluster: &Cluster,
+    client: &Client,
+    redis_addresses: &[String],
+    survivor: usize,
+) -> Result<[(&'static str, Writer); 4]> {
+    let redis_address = redis_addresses.get(survivor - 1).context("every node has a Redis port")?;
+    Ok([
+        (KV, Writer::Rust(client.keyspace(KEYSPACE))),
+        ("kv redis", Writer::Redis(Connection::open(redis_address).await?)),
+        ("kv rest", Writer::Rest { address: cluster.node(survivor).http_address() }),
+        ("kv etcd", Writer::etcd(&cluster.etcd_address(survivor, ETCD_KEYSPACE)).await?),
+    ])
 }
 
 /// Times from the kill until every shard has acknowledged a write. Paced writers on all shards would saturate the CPUs.

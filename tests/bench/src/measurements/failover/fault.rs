@@ -1,10 +1,11 @@
 //! The ways in which a leader's process fails, for kv and etcd alike.
 //!
-//! Invariants: a fault affects only the given child process and its sockets.
+//! Invariants: a fault affects only the given child process, its sockets and its syncs.
 //!
 //! Not here: restarting the process (failover).
 
 use std::fs;
+use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -12,7 +13,9 @@ use futures::future::try_join_all;
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, kill_process, pidfd_getfd, pidfd_open};
 use socket2::{SockFilter, Socket};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpStream;
+use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 /// The classic BPF instruction `ret #0`.
@@ -33,6 +36,33 @@ pub(super) enum Fault {
 /// Copies of a process's listening sockets, which outlive the process and drop every packet.
 #[derive(Debug, Default)]
 pub(super) struct SilentPorts(Vec<Socket>);
+
+/// A tracer that delays the syncs of a process. A preloaded library would not affect etcd, which bypasses libc.
+#[derive(Debug)]
+pub(super) struct DelayedSyncs(Child);
+
+impl DelayedSyncs {
+    /// Returns once the delay applies to every thread.
+    pub(super) async fn attach(pid: u32, delay: Duration) -> Result<Self> {
+        let advice = "delaying syncs needs strace, and the permission to trace another process";
+        let mut command = Command::new("strace");
+        command.args(["-f", "-o", "/dev/null", "-e", "trace=fsync,fdatasync", "-e"]);
+        command.arg(format!("inject=fsync,fdatasync:delay_enter={}", delay.as_micros())).arg("-p").arg(pid.to_string());
+        let mut tracer =
+            command.stdin(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true).spawn().context(advice)?;
+        let mut line = String::new();
+        BufReader::new(tracer.stderr.as_mut().context("strace has no output")?).read_line(&mut line).await?;
+        ensure!(line.contains("attached"), "{advice}: {}", line.trim());
+        Ok(Self(tracer))
+    }
+
+    /// Verifies that the tracer has lasted, and ends it.
+    pub(super) async fn detach(mut self) -> Result<()> {
+        let ended = self.0.try_wait()?;
+        ensure!(ended.is_none(), "strace ended early: {ended:?}");
+        Ok(self.0.kill().await?)
+    }
+}
 
 impl Fault {
     /// The process can be restarted once the returned ports are released.

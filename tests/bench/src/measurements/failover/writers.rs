@@ -7,15 +7,14 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use futures::future::try_join_all;
+use anyhow::{Context as _, Result, anyhow, ensure};
+use futures::future::{join_all, try_join_all};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use kv_client::Keyspace;
 use kv_load::{Operation, Target as _};
 use kv_tests::http;
 use tokio::time::{sleep, timeout};
 
-use super::fault::Fault;
 use crate::etcd_client::{EtcdTarget, connect};
 use crate::measurements::redis::connection::Connection;
 use crate::results::Results;
@@ -30,10 +29,12 @@ pub(super) const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) const ETCD_HEDGE_INTERVAL: Duration = Duration::from_millis(50);
 /// The duration of the load before a fault. It outlasts the time in which a restarted node grants no vote.
 pub(super) const WARM_UP: Duration = Duration::from_secs(1);
-/// How long a writer continues after its recovery, so that a repeated election is included.
+/// How long the writers continue after the last one has recovered, so that a repeated election is included.
 const COOL_DOWN: Duration = Duration::from_millis(500);
-/// A longer outage indicates a bug, and fails the benchmark.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A writer gives up after this time, which is then recorded as its pause. In kv that fails the benchmark.
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The name of etcd's writer.
+pub(super) const ETCD: &str = "etcd";
 
 pub(super) enum Writer {
     Rust(Keyspace),
@@ -49,25 +50,52 @@ struct Outage {
     pause: Duration,
     /// The attempts that returned an error.
     errors: u32,
+    /// Why the writer gave up.
+    failure: Option<anyhow::Error>,
 }
 
-/// Injects the fault into the leader's process under load, and records each writer's outage under its name.
-pub(super) async fn measure(load: &str, writers: &mut [(&str, Writer)], fault: Fault, pid: u32) -> Result<Results> {
-    try_join_all(writers.iter_mut().map(|(_, writer)| writer.write())).await?;
-    let is_injected = Cell::new(false);
+/// The state that the writers of a round share.
+struct Round {
+    is_injected: Cell<bool>,
+    /// The writers that have neither recovered nor given up.
+    waiting: Cell<usize>,
+    last_recovery: Cell<Instant>,
+}
+
+impl Round {
+    fn is_over(&self) -> bool {
+        self.waiting.get() == 0 && self.last_recovery.get().elapsed() >= COOL_DOWN
+    }
+
+    fn end_wait(&self) {
+        self.waiting.set(self.waiting.get() - 1);
+        self.last_recovery.set(Instant::now());
+    }
+}
+
+/// Injects a fault under load, and records each writer's outage under its name. Also returns the output of `fault`.
+pub(super) async fn measure<T>(
+    load: &str,
+    writers: &mut [(&str, Writer)],
+    fault: impl Future<Output = Result<T>>,
+) -> Result<(Results, T)> {
+    try_join_all(writers.iter_mut().map(|(_, writer)| async move { writer.write(&mut 0).await })).await?;
+    let round =
+        Round { is_injected: false.into(), waiting: writers.len().into(), last_recovery: Instant::now().into() };
     let inject = async {
         sleep(WARM_UP).await;
-        is_injected.set(true);
-        fault.inject(pid)
+        let injected = fault.await;
+        round.is_injected.set(true);
+        injected
     };
-    let outages = try_join_all(writers.iter_mut().map(|(_, writer)| writer.outage(&is_injected)));
-    let (ports, outages) = tokio::try_join!(inject, outages)?;
-    ports.release().await?;
+    let (injected, outages) =
+        tokio::join!(inject, join_all(writers.iter_mut().map(|(_, writer)| writer.outage(&round))));
     let mut results = Results::default();
-    for ((name, _), Outage { pause, errors }) in writers.iter().zip(outages) {
+    for ((name, _), Outage { pause, errors, failure }) in writers.iter().zip(outages) {
         results.of(load, name).add(PAUSE, "ms", pause.as_secs_f64() * 1e3).add("errors", "", errors.into());
+        results.failures.extend(failure.filter(|_| *name != ETCD).map(|error| format!("{load}, {name}: {error:#}")));
     }
-    Ok(results)
+    Ok((results, injected?))
 }
 
 impl Writer {
@@ -75,37 +103,41 @@ impl Writer {
         Ok(Self::Etcd(Box::new(EtcdTarget::new(connect(address).await?, false))))
     }
 
-    async fn outage(&mut self, is_injected: &Cell<bool>) -> Result<Outage> {
+    async fn outage(&mut self, round: &Round) -> Outage {
         let mut outage = Outage::default();
         let mut acknowledged = Instant::now();
-        let mut recovered: Option<Instant> = None;
-        while recovered.is_none_or(|recovered| recovered.elapsed() < COOL_DOWN) {
+        let mut has_recovered = false;
+        while !round.is_over() && outage.failure.is_none() {
             sleep(WRITE_INTERVAL).await;
             // The old leader may still acknowledge an earlier write.
-            let began_after_fault = is_injected.get();
-            let errors = self.write().await?;
-            if is_injected.get() {
-                outage.pause = outage.pause.max(acknowledged.elapsed());
+            let began_after_fault = round.is_injected.get();
+            let mut errors = 0;
+            outage.failure = self.write(&mut errors).await.err();
+            if round.is_injected.get() {
+                outage.pause = outage.pause.max(acknowledged.elapsed().min(RECOVERY_TIMEOUT));
                 outage.errors += errors;
             }
             acknowledged = Instant::now();
-            if began_after_fault {
-                recovered.get_or_insert(acknowledged);
+            if !has_recovered && (began_after_fault || outage.failure.is_some()) {
+                has_recovered = true;
+                round.end_wait();
             }
         }
-        Ok(outage)
+        outage
     }
 
-    /// Repeats a write until it is acknowledged. Returns the number of errors.
-    async fn write(&mut self) -> Result<u32> {
-        let began = Instant::now();
-        let mut errors = 0;
-        while let Err(error) = self.attempt().await {
-            ensure!(began.elapsed() < RECOVERY_TIMEOUT, "writes have failed for {RECOVERY_TIMEOUT:?}: {error:#}");
-            errors += 1;
-            sleep(WRITE_INTERVAL).await;
-        }
-        Ok(errors)
+    /// Repeats a write until it is acknowledged, and counts the errors.
+    pub(super) async fn write(&mut self, errors: &mut u32) -> Result<()> {
+        let mut last = anyhow!("no response");
+        let attempts = async {
+            while let Err(error) = self.attempt().await {
+                last = error;
+                *errors += 1;
+                sleep(WRITE_INTERVAL).await;
+            }
+        };
+        let written = timeout(RECOVERY_TIMEOUT, attempts).await;
+        written.map_err(|_| last).with_context(|| format!("writes have failed for {RECOVERY_TIMEOUT:?}"))
     }
 
     async fn attempt(&mut self) -> Result<()> {
