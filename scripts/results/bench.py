@@ -22,6 +22,8 @@ from markdown import replace_block
 
 # Relative to the docs directory.
 RESULTS = "bench/results.json"
+# Part of the generated block, because the chart exists only once the benchmark has run.
+GROWTH_CHART = "![The CPU use of each node over time](../images/growth.svg)"
 
 
 def load(saved: Iterable[Mapping[str, Any]]) -> Runs:
@@ -32,6 +34,8 @@ def blocks(runs: Runs) -> dict[str, dict[str, str | None]]:
     """Returns the generated blocks of each page by name. A block is None if its results are missing."""
     shared = {run.benchmark for run in main_runs(runs)}
     sections = {name: section(runs[name], name not in shared) if name in runs else None for name in SECTIONS}
+    if sections["growth"]:
+        sections["growth"] = f"{GROWTH_CHART}\n\n{sections['growth']}"
     return {
         "../README.md": {"headline": headline(runs), "limits": limits(runs)},
         "internals/benchmarking.md": {"goals": goal_table(runs)},
@@ -59,6 +63,8 @@ def files(runs: Runs, read: Callable[[str], str]) -> dict[str, str]:
         contents["images/performance.svg"] = bench_charts.throughput(runs["etcd"])
     if "overload" in runs:
         contents["images/overload.svg"] = bench_charts.overload(runs["overload"])
+    if "growth" in runs:
+        contents["images/growth.svg"] = bench_charts.growth(runs["growth"])
     return contents
 
 

@@ -61,7 +61,7 @@ def throughput(run: Run) -> str:
 
 @dataclass(frozen=True)
 class _Plot:
-    """One of the overload chart's two plots, which share the time axis."""
+    """A plot of values over time, with one value for each step of the time axis."""
 
     top: float
     bottom: float
@@ -128,3 +128,31 @@ def overload(run: Run) -> str:
     )
     label = "Offered and completed puts per second, and their latency, at up to ten times the capacity"
     return _svg(470, label, style, elements)
+
+
+def growth(run: Run) -> str:
+    """The CPU use of each node while the cluster grows and shrinks."""
+    nodes = [row.rounds for row in run.rows if row.measure == "CPU in each interval"]
+    step = run.parameters["sample_seconds"]
+    highest = max(map(max, nodes))
+    plot = _Plot(72, 312, 1.05 * highest, len(nodes[0]))
+    centred = 'class="figure" text-anchor="middle"'
+    elements = [
+        _text(16, 30, "CPU cores used by each node, under a steady load", 'font-weight="600"'),
+        '<path class="first" d="M560 25h18"/>' + _text(584, 30, "first three nodes"),
+        '<path class="added" d="M720 25h18"/>' + _text(744, 30, "added nodes"),
+        *(plot.grid_line(share * highest, number(share * highest, 2)) for share in [0, 0.5, 1]),
+    ]
+    for event, title in [("grown_second", "nodes join"), ("drained_second", "drains begin")]:
+        x = plot.x(run.parameters[event] / step)
+        elements += [f'<path class="event" d="M{x:.1f} {plot.top}V{plot.bottom}"/>', _text(x, 62, title, centred)]
+    seconds = int(plot.seconds * step)
+    for second in range(0, seconds + 1, 60 * (seconds // 600 + 1)):
+        elements.append(_text(plot.x(second / step), plot.bottom + 18, f"{second // 60} min", centred))
+    elements += [plot.curve("added", cores) for cores in nodes[3:]]
+    elements += [plot.curve("first", cores) for cores in nodes[:3]]
+    style = (
+        ".first,.added{fill:none;stroke-width:1.5;stroke-linejoin:round}.first{stroke:#4f46e5}.added{stroke:#f59e0b}"
+        ".grid{stroke:#e2e8f0}.event{stroke:#94a3b8;stroke-dasharray:4}"
+    )
+    return _svg(348, "The CPU use of each node while a cluster grows and shrinks again", style, elements)

@@ -270,6 +270,22 @@ SECTIONS = {
         ],
         ["With {cores} cores per node, the capacity was {capacity} puts of {value_bytes} bytes per second."],
     ),
+    "growth": Section(
+        [
+            Table(
+                ["busiest node"],
+                ["busiest / mean", "duration", "shards"],
+                loads="before|grown|shrunk",
+                load_header="cluster",
+            ),
+            Table(["successful requests"], ["failed requests", "p50", "p99"], loads="whole run"),
+        ],
+        [
+            "Three nodes of weight {weight} with {shards} shards and {keys} keys get {rate} requests per second, and "
+            "grow to {nodes} nodes."
+        ],
+        passed="No request failed.",
+    ),
     "capacity": Section([Table(["CPU"], ["up to", "served"], systems=["expected"], baseline="measured")]),
     "compression": Section(
         [

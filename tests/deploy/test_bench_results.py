@@ -109,6 +109,12 @@ class Pages(unittest.TestCase):
         self.assertEqual([svg.count(f'class="{system}"') for system in ["kv", "etcd"]], [2, 2], "one is the legend")
         self.assertIn("90,000 (9.0 x)", svg)
 
+    def test_the_growth_chart_has_a_curve_for_each_node(self) -> None:
+        rows = [Row(f"node {node}", "CPU in each interval", "cores", "kv", [0.1, 0.2, 0]) for node in range(1, 6)]
+        parameters = {"sample_seconds": 5, "grown_second": 5, "drained_second": 10}
+        svg = bench_charts.growth(Run("growth", rows, parameters=parameters))
+        self.assertEqual([svg.count(f'<polyline class="{kind}"') for kind in ["first", "added"]], [3, 2])
+
 
 class Tables(unittest.TestCase):
     """Rounding, layout and captions."""

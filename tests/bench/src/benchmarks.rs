@@ -17,7 +17,7 @@ use crate::measurements::etcd_api::setup::Setup;
 use crate::measurements::redis::servers::{Peers, Program};
 use crate::measurements::watched::Extent;
 use crate::measurements::{
-    backups, capacity, compression, connections, contention, etcd_api, expiring, failover, footprint, limits,
+    backups, capacity, compression, connections, contention, etcd_api, expiring, failover, footprint, growth, limits,
     memory_node, overload, payments, redis, rejoin, scaling, security, splitting, transactions, versus, watched,
 };
 use crate::results::Run;
@@ -77,7 +77,7 @@ const fn row(
 /// In the order in which they run and are repeated: the README's figures come first. Rounds of 31 s span a node's
 /// default `flush_interval`. The writes of `on-disk` and `dev` fill a memtable within a shorter round.
 #[rustfmt::skip]
-pub(crate) const BENCHMARKS: [Benchmark; 36] = [
+pub(crate) const BENCHMARKS: [Benchmark; 37] = [
     row("etcd", Standard, 1150, Some((3, 31.0)), "puts, gets, a mix and batches on kv and on etcd"),
     row("shards", Standard, 380, Some((3, 10.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
     row("security", Standard, 390, Some((3, 10.0)), "insecure, secure and encrypted clusters"),
@@ -103,6 +103,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 36] = [
     row("separate-clients", Standalone, 150, Some((3, 10.0)), "unary calls from 256 connections, beside etcd"),
     row("capacity", Standalone, 630, UNTIMED, "the predictions of kvctl capacity, compared with real loads"),
     row("overload", Standalone, 180, None, "1, 2 and 10 times the capacity for puts, and the recovery"),
+    row("growth", Standalone, 420, None, "a cluster grows from 3 to 12 nodes under load, and shrinks again"),
     row("large-data", Standalone, 2700, UNTIMED, "loading, reading, backing up, repairing and deleting a GiB of data"),
     row("dev", Standalone, 150, Some((3, 20.0)), "kv-node --dev: the time to its first writes, and its memory"),
     row("compression", Standalone, 480, UNTIMED, "compression on the wire: bytes and CPU time in each mode"),
@@ -208,6 +209,7 @@ impl Benchmark {
             "on-disk" => on_disk::measure(lines, arguments.budget_mib, rounds).await?,
             "capacity" => rounds.repeat(async || capacity::measure(lines).await).await?,
             "overload" => overload::measure(lines).await?,
+            "growth" => growth::measure(lines).await?,
             large_data::NAME => {
                 let round = async || {
                     let kvrocks = Program::find(&arguments.kvrocks, "--kvrocks").await?;

@@ -1,6 +1,7 @@
 //! The benchmarks. Each returns its figures as rows (results).
 
 pub(crate) mod overload;
+pub(crate) mod growth;
 pub(crate) mod bulk;
 pub(crate) mod etcd_api;
 pub(crate) mod capacity;
