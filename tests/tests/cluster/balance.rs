@@ -3,6 +3,8 @@
 //! A dry run returns the result of a change without making it. Every node reports the balancer's next steps, and a
 //! pause survives a crash of the controller.
 
+mod controller;
+
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};

@@ -127,6 +127,9 @@ async fn two_encrypted_survivors_of_five_agree_on_the_newest_replica_of_each_sha
     expect(&endpoints, &["keyspace", "create", "wide", "--shards", "2", "--replicas", "5"], 0).await?;
     expect(&endpoints, &["keyspace", "create", "single", "--shards", "5", "--replicas", "1"], 0).await?;
     expect(&endpoints, &["keyspace", "delete", "default", "--yes"], 0).await?;
+    // The catalog would otherwise follow `wide` to five voters, and lose its quorum too.
+    let three_voters = || expect(&endpoints, &["shard", "change-voters", "1", "--nodes", "1,2,3"], 0);
+    wait::until("the catalog to have three voters", WAIT_TIMEOUT, three_voters).await?;
     write(&cluster, "wide", "old").await?;
     // Node 2 would win a tie, but it misses the last writes.
     cluster.node_mut(2).kill().await?;

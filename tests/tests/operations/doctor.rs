@@ -61,6 +61,12 @@ async fn wide_keyspace(cluster: &Cluster) -> Result<u64> {
         ..CreateKeyspaceRequest::default()
     };
     admin.create_keyspace(request).await?;
+    wait::until("the catalog to follow with five voters", TIMEOUT, || async {
+        let catalog = cluster.admin().await?.shard(1).await?.shard.context("no shard")?;
+        ensure!(catalog.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter).count() == 5);
+        Ok(())
+    })
+    .await?;
     let shards = admin.shards("wide").await?;
     Ok(shards.first().and_then(|listing| listing.shard.as_ref()).context("the keyspace has no shard")?.shard_id)
 }
