@@ -166,6 +166,20 @@ class ClusterPorts(EmptyDatabase):
             self.assertEqual([client.pubsub_numsub("news")[0][1] for client in clients], [0, 1, 0])
 
 
+def primary_of(sentinel: Node) -> Node:
+    """Returns the peer that a node names to Sentinel clients."""
+    named: list[Node] = []
+
+    def ask() -> None:
+        with connect(sentinel) as server:
+            address = [item.text.decode() for item in server.call("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "shop").items]
+        named.extend(node for node in nodes if node is not sentinel and node.host in address)
+        assert named, f"{sentinel.host} names {address}"
+
+    until(ask)
+    return named[0]
+
+
 class Discovery(EmptyDatabase):
     """Clients that are configured with the nodes as their sentinels."""
 
@@ -173,20 +187,20 @@ class Discovery(EmptyDatabase):
         addresses = [(node.host, redis_port()) for node in reversed(nodes)]
         untyped: Any = Sentinel
         sentinel = untyped(addresses, sentinel_kwargs={**TIMEOUTS, "retry": None}, **TIMEOUTS)
-        self.assertEqual(sentinel.discover_master("shop"), addresses[0])
+        until(lambda: self.assertIn(sentinel.discover_master("shop"), addresses[1:]))
         with sentinel.master_for("shop") as primary, sentinel.slave_for("shop") as replica:
             self.assertTrue(primary.set("a", "1"))
             self.assertEqual(replica.get("a"), b"1")
-            with killed(nodes, nodes[2]):
-                until(lambda: self.assertEqual(self.writer.call("SET", "a", 2), OK))
-                until(lambda: self.assertEqual(self.writer.call("SENTINEL", "CKQUORUM", "shop"), OK))
+            with killed(nodes, primary_of(nodes[2])), connect(nodes[2]) as server:
+                until(lambda: self.assertEqual(server.call("SET", "a", 2), OK))
+                until(lambda: self.assertEqual(server.call("SENTINEL", "CKQUORUM", "shop"), OK))
                 self.assertEqual(primary.get("a"), b"2")
 
-    def test_a_surviving_node_announces_itself_for_each_name(self) -> None:
+    def test_a_surviving_node_announces_its_peer_for_each_name(self) -> None:
         subscriber = self.enterContext(connect(nodes[0]))
         subscriber.call("SUBSCRIBE", "+switch-master")
         # The old address is unknown if the node died before it was polled. A busy machine can cause other events.
-        switch = f"(.*) (?:{nodes[2].host} {redis_port()}|0.0.0.0 0) {nodes[0].host} {redis_port()}"
+        switch = f"(.*) (?:{nodes[2].host} {redis_port()}|0.0.0.0 0) {nodes[1].host} {redis_port()}"
         names: set[str] = set()
         with killed(nodes, nodes[2]):
             while names != {"mymaster", "shop"}:
@@ -203,7 +217,7 @@ class Discovery(EmptyDatabase):
         process = self.enterContext(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
         self.addCleanup(process.kill)
         until(lambda: self.assertEqual(self.writer.call("GET", "a").text, b"stored"))
-        with killed(nodes, nodes[2]):
+        with killed(nodes, primary_of(nodes[2])):
             self.assertEqual(process.communicate(timeout=WAIT_SECONDS)[0], "stored\n")
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from nodes import ROOT, Node, await_recovery, run, until
 from ports import redis_port
 from support.programs import APPLICATIONS, PYTHON, Application, Running, started
-from support.redis_cluster import connect, control, create_database, node_id, redis_cluster, transfer_leaders
+from support.redis_cluster import connect, control, create_database, killed, node_id, redis_cluster, transfer_leaders
 from tiers import long_tier
 
 JEDIS = {"jedis", "jedis-pool"}
@@ -32,9 +32,7 @@ HANG_TIMEOUT_MS = 2000
 Fault = Callable[[Node], AbstractContextManager[None]]
 
 
-def build(directory: Path) -> dict[str, list[str]]:
-    """Returns the command of each client."""
-    run(ROOT / "scripts/lib/build-java", APPLICATIONS / "sentinel_java", directory)
+def build_go(directory: Path) -> list[str]:
     env = {**os.environ, "GOWORK": "off"}
     run(
         "go",
@@ -47,6 +45,12 @@ def build(directory: Path) -> dict[str, list[str]]:
         directory / "go-redis",
         env=env,
     )
+    return [str(directory / "go-redis")]
+
+
+def build(directory: Path) -> dict[str, list[str]]:
+    """Returns the command of each client."""
+    run(ROOT / "scripts/lib/build-java", APPLICATIONS / "sentinel_java", directory)
     java = [
         "java",
         "-XX:TieredStopAtLevel=1",
@@ -58,7 +62,7 @@ def build(directory: Path) -> dict[str, list[str]]:
     return {
         **dict.fromkeys([*JEDIS, "lettuce", "lettuce-master-replica"], java),
         **{name: ["node", "sentinel_ioredis.js"] for name in ("ioredis", "ioredis-detector")},
-        "go-redis": [str(directory / "go-redis")],
+        "go-redis": build_go(directory),
         "redis-py": [*PYTHON, "sentinel_redis_py.py"],
     }
 
@@ -93,7 +97,7 @@ def frozen(node: Node) -> Iterator[None]:
 
 
 def restart(node: Node) -> None:
-    """Also waits for Jedis, which moves to a sentinel's node when it subscribes there."""
+    """Also waits for Jedis, which moves to a sentinel's primary when it subscribes there."""
     node.start()
     node.await_probes()
 
@@ -160,12 +164,12 @@ class Failover(unittest.TestCase):
 
     def test_clients_continue_when_their_node_is_killed(self) -> None:
         @contextmanager
-        def killed(node: Node) -> Iterator[None]:
+        def crashed(node: Node) -> Iterator[None]:
             node.kill()
             yield
             restart(node)
 
-        self.check(killed, CLIENTS)
+        self.check(crashed, CLIENTS)
 
     def test_clients_continue_when_their_node_shuts_down(self) -> None:
         @contextmanager
@@ -197,6 +201,29 @@ class Failover(unittest.TestCase):
         self.check(frozen, CLIENTS - {"lettuce"}, HANG_TIMEOUT_MS)
 
 
+@long_tier("compiles a program with go-redis")
+@unittest.skipUnless(shutil.which("go"), "Go is not installed")
+class LoyalClient(unittest.TestCase):
+    """With JuiceFS's settings, go-redis asks only its first sentinel, even while that one is down."""
+
+    def test_go_redis_with_the_settings_of_juicefs_continues_whichever_node_is_killed(self) -> None:
+        command = build_go(Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-"))))
+        nodes = self.enterContext(redis_cluster())
+        with connect(nodes[0]) as server:
+            create_database(server)
+        sentinels = ",".join(f"{node.host}:{redis_port()}" for node in nodes)
+        client = self.enterContext(started(Application([*command, "juicefs", "0"]), sentinels, "cut"))
+        clients = {"juicefs": client}
+        for victim in nodes:
+            whose = "its own" if users(victim, clients) else "another"
+            writes = len(client.reported("done"))
+            with killed(nodes, victim):
+                await_writes(clients)
+            gap_ms = max(later - time for time, later in pairwise(map(int, client.reported("done")[writes - 1 :])))
+            print(f"    juicefs {whose} node: gap {gap_ms / 1000:4.1f} s", flush=True)
+        self.assertEqual(client.reported("error"), [])
+
+
 @long_tier("waits until a node has been cut off for ten seconds")
 class Minority(unittest.TestCase):
     """A node that has lost both peers still passes /readyz."""
@@ -208,4 +235,5 @@ class Minority(unittest.TestCase):
             with frozen(nodes[1]), frozen(nodes[2]):
                 until(lambda: self.assertEqual(primary().kind, "*null"))
                 self.assertEqual(subscriber.call("PING").items[0].text, b"pong")
-            until(lambda: self.assertEqual([item.text.decode() for item in primary().items[:1]], [nodes[0].host]))
+            peers = [[node.host] for node in nodes[1:]]
+            until(lambda: self.assertIn([item.text.decode() for item in primary().items[:1]], peers))

@@ -5,6 +5,7 @@
 mod audit;
 mod deletions;
 mod full_disks;
+mod failover;
 mod history;
 mod leases;
 mod locks;

@@ -2,6 +2,7 @@
 //! requests only briefly. A minority acknowledges no write.
 
 mod held_requests;
+mod sick_nodes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

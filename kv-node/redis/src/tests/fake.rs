@@ -186,6 +186,10 @@ impl Node for Fake {
         if shard.0 == 1 { 0..8192 } else { 8192..16384 }
     }
 
+    fn is_leaderless(&self, shard: ShardId) -> bool {
+        self.1.dead_node.load(SeqCst) == shard.0
+    }
+
     fn cross_shard_queue(&self, database: u32) -> Option<ShardQueueId> {
         Some(ShardQueueId::new(database, QueueShard::CrossShard))
     }

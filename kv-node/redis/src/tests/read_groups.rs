@@ -1,5 +1,7 @@
 //! Consecutive reads are submitted together, and still behave like separate commands.
 
+use std::sync::atomic::Ordering::SeqCst;
+
 use kv_proto::errors::{Outcome, ServiceError};
 
 use super::{Client, Cluster};
@@ -28,6 +30,17 @@ async fn a_group_ends_at_any_other_request_and_at_another_shard() {
     ] {
         assert_eq!(submissions(&cluster, &mut client, commands, replies).await, expected, "{commands}");
     }
+}
+
+#[tokio::test]
+async fn a_command_that_needs_a_leaderless_shard_stays_out_of_the_queue_of_a_healthy_one() {
+    let cluster = Cluster::new();
+    let mut client = cluster.client(1);
+    let commands = "GET b; MGET b {b}x; MGET b a; GET b";
+    let replies = "nil; [nil nil]; [nil nil]; nil";
+    assert_eq!(submissions(&cluster, &mut client, commands, replies).await, [4]);
+    cluster.world.dead_node.store(2, SeqCst);
+    assert_eq!(submissions(&cluster, &mut client, commands, replies).await, [2, 1, 1]);
 }
 
 #[tokio::test]

@@ -23,11 +23,20 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	client := redis.NewFailoverClient(&redis.FailoverOptions{
+	options := &redis.FailoverOptions{
 		MasterName:    "mymaster",
 		SentinelAddrs: strings.Split(os.Getenv("REDIS_URL"), ","),
 		ReadTimeout:   timeout,
-	})
+	}
+	if name == "juicefs" {
+		// JuiceFS's defaults. The retries outlast the dial timeout, so the client never gives up its first sentinel.
+		options.MaxRetries = 10
+		options.MinRetryBackoff = 20 * time.Millisecond
+		options.MaxRetryBackoff = 10 * time.Second
+		options.ReadTimeout = 30 * time.Second
+		options.WriteTimeout = 5 * time.Second
+	}
+	client := redis.NewFailoverClient(options)
 	for range writesMax {
 		if err := client.Incr(context.Background(), name).Err(); err != nil {
 			fmt.Println("error", err)
