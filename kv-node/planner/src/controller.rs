@@ -19,11 +19,12 @@ mod repair;
 mod surplus;
 mod copies;
 mod resize;
+mod starts;
 mod split_size;
 mod recovered;
 mod deletion;
 pub mod actions;
-mod load;
+pub mod load;
 pub mod merge;
 pub mod split;
 mod cluster_state;
@@ -33,7 +34,6 @@ pub mod restarts;
 pub mod committed;
 pub mod observed;
 pub mod downtime;
-pub mod transfers;
 
 #[cfg(test)]
 mod tests;
@@ -46,6 +46,9 @@ mod copy_tests;
 
 #[cfg(test)]
 mod scripts;
+
+#[cfg(test)]
+mod simulation;
 
 #[cfg(test)]
 mod world;

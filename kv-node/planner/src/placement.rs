@@ -3,7 +3,9 @@
 //! Invariants:
 //! - a shard has at most one replica per node, and per zone while there are enough zones;
 //! - a node's replica and leader counts are compared relative to its weight;
-//! - the result is deterministic: ties go to the node with fewer leaders, then to the smaller node id.
+//! - a node that has its share of a keyspace comes after all nodes that do not;
+//! - the result is deterministic: ties go to the node with fewer leaders, then to the node that shares the fewest new
+//!   shards with the other replicas' nodes, so that many nodes can take part in a repair, then to the smaller node id.
 //!
 //! Not here: deciding when replicas move (`cluster::controller::plan`).
 
@@ -40,6 +42,17 @@ pub struct PlacementCounts {
     /// Unreachable nodes that get replicas of a new shard but cannot be its first leader.
     silent: BTreeSet<u64>,
     zones: Zones,
+    keyspaces: BTreeMap<u32, KeyspaceCounts>,
+    /// How many of the new shards each pair of nodes shares.
+    shared: BTreeMap<(u64, u64), u64>,
+}
+
+/// The replicas and preferred leaders of one keyspace.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct KeyspaceCounts {
+    replicas: u64,
+    leaders: u64,
+    nodes: BTreeMap<u64, Load>,
 }
 
 /// The placement of a new shard's replicas.
@@ -57,17 +70,35 @@ pub fn weight(node: &Node) -> u32 {
     if node.weight == 0 { WEIGHT } else { node.weight }
 }
 
+/// Returns a count, scaled by a node's weight for comparison with other nodes.
+#[must_use]
+pub fn share(count: u64, weight: u32) -> u64 {
+    count.saturating_mul(SHARE) / u64::from(weight.max(1))
+}
+
+/// Returns a node's part of a total, rounded up, if all nodes together have `weights`.
+#[must_use]
+pub fn quota(total: u64, weight: u32, weights: u64) -> u64 {
+    total.saturating_mul(weight.into()).div_ceil(weights.max(1))
+}
+
+/// Like [`share`], but 0 within the node's quota, so that many small keyspaces do not all prefer the heaviest node.
+#[must_use]
+pub fn excess_share(count: u64, quota: u64, weight: u32) -> u64 {
+    if count > quota { share(count, weight) } else { 0 }
+}
+
 impl Load {
     /// Returns the replica count plus `more`, scaled by weight for comparison with other nodes.
     #[must_use]
     pub fn replicas_with(&self, more: u64) -> u64 {
-        (self.replicas + more).saturating_mul(SHARE) / u64::from(self.weight.max(1))
+        share(self.replicas + more, self.weight)
     }
 
     /// Returns the leader count plus `more`, scaled by weight for comparison with other nodes.
     #[must_use]
     pub fn leaders_with(&self, more: u64) -> u64 {
-        (self.leaders + more).saturating_mul(SHARE) / u64::from(self.weight.max(1))
+        share(self.leaders + more, self.weight)
     }
 }
 
@@ -76,17 +107,18 @@ impl PlacementCounts {
     #[must_use]
     pub fn of(records: &Records) -> Self {
         let active = records.nodes.values().filter(|node| node.state() == NodeState::Active);
-        let mut nodes: BTreeMap<u64, Load> =
-            active.map(|node| (node.node_id, Load { weight: weight(node), ..Load::default() })).collect();
+        let nodes = active.map(|node| (node.node_id, Load { weight: weight(node), ..Load::default() })).collect();
+        let mut counts = Self { nodes, zones: Zones::of(records), ..Self::default() };
         for shard in records.shards.values() {
+            let keyspace = counts.keyspaces.entry(shard.keyspace_id).or_default();
+            keyspace.replicas += shard.replicas.len() as u64;
+            keyspace.leaders += 1;
             for replica in &shard.replicas {
-                if let Some(load) = nodes.get_mut(&replica.node_id) {
-                    load.replicas += 1;
-                    load.leaders += u64::from(replica.replica_id == shard.preferred_leader_replica_id);
-                }
+                let leaders = u64::from(replica.replica_id == shard.preferred_leader_replica_id);
+                counts.add(shard.keyspace_id, replica.node_id, 1, leaders);
             }
         }
-        Self { nodes, zones: Zones::of(records), ..Self::default() }
+        counts
     }
 
     /// Iterates in order of node id.
@@ -122,39 +154,43 @@ impl PlacementCounts {
     /// Chooses the node for another replica of a shard that has replicas on `beside`: the emptiest node in the zone
     /// with the fewest of them. Returns `None` if no node qualifies, or if the best one is temporarily unavailable.
     #[must_use]
-    pub fn least(&self, beside: &BTreeSet<u64>, excluded: &BTreeSet<u64>) -> Option<u64> {
+    pub fn least_for(&self, keyspace: u32, beside: &BTreeSet<u64>, excluded: &BTreeSet<u64>) -> Option<u64> {
         let free = self.nodes.iter().filter(|(node, _)| !beside.contains(node) && !excluded.contains(node));
+        let zones: Vec<u64> = beside.iter().map(|node| self.zones.id(*node)).collect();
+        let weights = self.weights();
         let rank = |node: &u64, load: &Load| {
-            let crowd = self.zones.crowd(*node, beside);
-            let is_away = self.away.contains(node);
-            (crowd, is_away, load.replicas_with(1), load.leaders_with(1), *node)
+            let zone = self.zones.id(*node);
+            let crowd = zones.iter().filter(|other| **other == zone).count();
+            let [excess, _] = self.excess(keyspace, *node, load.weight, weights);
+            let shared: u64 = beside.iter().filter_map(|other| self.shared.get(&(*node, *other))).sum();
+            (crowd, self.away.contains(node), excess, load.replicas_with(1), load.leaders_with(1), shared, *node)
         };
         let best = free.min_by_key(|(node, load)| rank(node, load)).map(|(node, _)| *node);
         best.filter(|node| !self.away.contains(node))
     }
 
-    /// Counts one more replica on a node.
-    pub fn add_replica(&mut self, node: u64) {
-        if let Some(load) = self.nodes.get_mut(&node) {
-            load.replicas += 1;
-        }
+    fn weights(&self) -> u64 {
+        self.nodes.values().map(|load| u64::from(load.weight)).sum()
     }
 
-    /// Counts the move of a replica.
-    pub fn move_replica(&mut self, from: u64, to: u64) {
-        if let Some(load) = self.nodes.get_mut(&from) {
-            load.replicas = load.replicas.saturating_sub(1);
-        }
-        self.add_replica(to);
+    /// Returns the [`excess_share`] of one more replica, and of one more leader, of a keyspace on a node.
+    fn excess(&self, keyspace: u32, node: u64, weight: u32, weights: u64) -> [u64; 2] {
+        let Some(all) = self.keyspaces.get(&keyspace) else { return [0; 2] };
+        let held = all.nodes.get(&node).copied().unwrap_or_default();
+        [(held.replicas, all.replicas), (held.leaders, all.leaders)]
+            .map(|(count, total)| excess_share(count + 1, quota(total, weight, weights), weight))
     }
 
-    /// Counts the move of a preferred leader.
-    pub fn move_leader(&mut self, from: u64, to: u64) {
-        if let Some(load) = self.nodes.get_mut(&from) {
-            load.leaders = load.leaders.saturating_sub(1);
-        }
-        if let Some(load) = self.nodes.get_mut(&to) {
-            load.leaders += 1;
+    /// Counts one more replica of a keyspace on a node.
+    pub fn add_replica(&mut self, keyspace: u32, node: u64) {
+        self.add(keyspace, node, 1, 0);
+    }
+
+    fn add(&mut self, keyspace: u32, node: u64, replicas: u64, leaders: u64) {
+        let part = self.keyspaces.entry(keyspace).or_default().nodes.entry(node).or_default();
+        for load in self.nodes.get_mut(&node).into_iter().chain([part]) {
+            load.replicas += replicas;
+            load.leaders += leaders;
         }
     }
 
@@ -164,18 +200,31 @@ impl PlacementCounts {
         self.nodes.get(&node)
     }
 
-    /// Places one new shard and counts it; None if there are fewer nodes than replicas.
-    pub fn place(&mut self, replicas: usize) -> Option<ShardPlacement> {
+    /// Places the shards of a new keyspace and counts them; `None` if there are fewer nodes than replicas.
+    pub fn place(&mut self, keyspace: u32, shards: usize, replicas: usize) -> Option<Vec<ShardPlacement>> {
+        let (all_replicas, leaders) = ((shards * replicas) as u64, shards as u64);
+        self.keyspaces.insert(keyspace, KeyspaceCounts { replicas: all_replicas, leaders, nodes: BTreeMap::new() });
+        (0..shards).map(|_| self.place_shard(keyspace, replicas)).collect()
+    }
+
+    fn place_shard(&mut self, keyspace: u32, replicas: usize) -> Option<ShardPlacement> {
         let mut chosen = BTreeSet::new();
         for _ in 0..replicas {
-            chosen.insert(self.least(&chosen, &BTreeSet::new())?);
+            chosen.insert(self.least_for(keyspace, &chosen, &BTreeSet::new())?);
         }
-        let leaders = |node: &u64| self.get(*node).map(|load| load.leaders_with(1));
-        let leader = *chosen.iter().min_by_key(|node| (self.silent.contains(node), leaders(node), **node))?;
+        let weights = self.weights();
+        let leaders = |node: u64| {
+            let load = self.get(node)?;
+            let [_, excess] = self.excess(keyspace, node, load.weight, weights);
+            Some((excess, load.leaders_with(1)))
+        };
+        let leader = *chosen.iter().min_by_key(|node| (self.silent.contains(node), leaders(**node), **node))?;
         for node in &chosen {
-            self.add_replica(*node);
+            self.add(keyspace, *node, 1, u64::from(*node == leader));
+            for other in &chosen {
+                *self.shared.entry((*node, *other)).or_default() += 1;
+            }
         }
-        self.move_leader(0, leader);
         Some(ShardPlacement { nodes: chosen.into_iter().collect(), leader })
     }
 }
@@ -222,8 +271,7 @@ mod tests {
     fn shards_and_leaders_spread_evenly() {
         for (nodes, shards, replicas) in [(3, 6, 3), (5, 10, 3), (4, 8, 1), (7, 21, 5)] {
             let mut loads = loads(nodes);
-            for _ in 0..shards {
-                let spread = loads.place(replicas).unwrap();
+            for spread in loads.place(2, shards, replicas).unwrap() {
                 assert_eq!(spread.nodes.len(), replicas);
                 assert!(spread.nodes.contains(&spread.leader));
             }
@@ -250,13 +298,11 @@ mod tests {
     #[test]
     fn no_zone_has_two_replicas_of_a_shard_while_there_are_enough() {
         let mut loads = zoned(&["a", "a", "a", "b", "c", ""], &[100; 6]);
-        for _ in 0..12 {
-            let nodes = loads.place(3).unwrap().nodes;
+        for ShardPlacement { nodes, .. } in loads.place(2, 12, 3).unwrap() {
             assert!(nodes.iter().filter(|node| **node <= 3).count() <= 1, "{nodes:?}");
         }
         // Then they are spread as evenly as can be.
-        for _ in 0..12 {
-            let nodes = loads.place(5).unwrap().nodes;
+        for ShardPlacement { nodes, .. } in loads.place(3, 12, 5).unwrap() {
             assert_eq!(nodes.iter().filter(|node| **node <= 3).count(), 2, "{nodes:?}");
         }
     }
@@ -264,15 +310,27 @@ mod tests {
     #[test]
     fn a_node_takes_replicas_and_leaders_by_its_weight() {
         let mut loads = zoned(&["", "", ""], &[100, 200, 0]);
-        for _ in 0..40 {
-            loads.place(1).unwrap();
+        // Small keyspaces follow the weights as a large one does.
+        loads.place(2, 20, 1).unwrap();
+        for keyspace in 3..23 {
+            loads.place(keyspace, 1, 1).unwrap();
         }
         let counts: Vec<(u64, u64)> = loads.iter().map(|(_, load)| (load.replicas, load.leaders)).collect();
         assert_eq!(counts, [(10, 10), (20, 20), (10, 10)]);
     }
 
     #[test]
+    fn a_new_keyspace_spreads_over_full_and_empty_nodes() {
+        let mut loads = loads(9);
+        (1..=6).for_each(|node| loads.add(2, node, 24, 8));
+        let placed = loads.place(3, 18, 3).unwrap();
+        for node in 1..=9 {
+            assert!((5..=7).contains(&placed.iter().filter(|shard| shard.nodes.contains(&node)).count()), "{placed:?}");
+        }
+    }
+
+    #[test]
     fn more_replicas_than_nodes_are_not_placed() {
-        assert_eq!(loads(2).place(3), None);
+        assert_eq!(loads(2).place(2, 1, 3), None);
     }
 }

@@ -27,6 +27,12 @@ impl Zones {
         Self(records.nodes.values().map(zone).collect())
     }
 
+    /// Returns the id of a node's zone.
+    #[must_use]
+    pub fn id(&self, node: u64) -> u64 {
+        self.0.get(&node).copied().unwrap_or(node)
+    }
+
     /// Counts the nodes of `among` that are in the same zone as `node`.
     #[must_use]
     pub fn crowd(&self, node: u64, among: &BTreeSet<u64>) -> usize {
@@ -39,13 +45,6 @@ impl Zones {
     pub fn would_crowd(&self, shard: &Shard, from: u64, to: u64) -> bool {
         let stay = others(shard, from);
         self.crowd(to, &stay) > self.crowd(from, &stay)
-    }
-
-    /// Whether moving a replica would spread the shard over more zones, or more evenly.
-    #[must_use]
-    pub fn would_spread(&self, shard: &Shard, from: u64, to: u64) -> bool {
-        let stay = others(shard, from);
-        self.crowd(to, &stay) < self.crowd(from, &stay)
     }
 }
 

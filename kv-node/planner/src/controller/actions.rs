@@ -20,7 +20,7 @@ use super::step::{GroupCheck, GroupCondition, GroupStep, GroupStepKind, Step};
 use super::{merge, split};
 use crate::edits::nodes::ended;
 use crate::edits::{learner_nodes, replica_on, voter_nodes};
-use crate::placement::preferred_among;
+use crate::placement::{is_for_leaders, preferred_among};
 
 /// The desired membership of a shard, by node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -149,8 +149,10 @@ impl ActionDriver<'_> {
             if !self.records.nodes.get(&node).is_some_and(kv_node_catalog::view::is_member) {
                 return Some((node, format!("node {node} is no longer a member")));
             }
-            let is_gone = !self.observed.alive.contains(&node) && self.observed.silent.is_gone(node);
-            is_gone.then(|| (node, format!("node {node} has been unreachable for too long")))
+            let is_unfit = self.observed.is_out_of_service(node);
+            let is_gone = (is_unfit || !self.observed.alive.contains(&node)) && self.observed.silent.is_gone(node);
+            let condition = if is_unfit { "unfit" } else { "unreachable" };
+            is_gone.then(|| (node, format!("node {node} has been {condition} for too long")))
         })
     }
 
@@ -231,7 +233,8 @@ impl ActionDriver<'_> {
         }
         // The leader is being removed, so transfer leadership to a remaining voter first.
         let stays = |replica: &&u64| voters.contains(replica) && self.is_alive(**replica) && group.caught_up(**replica);
-        let successor = group.voters.iter().filter(stays).max_by_key(|replica| group.matched.get(replica));
+        let is_fit = |id: u64| self.node_of(id).is_some_and(|node| self.observed.is_fit(node));
+        let successor = group.voters.iter().filter(stays).max_by_key(|id| (is_fit(**id), group.matched.get(id)));
         if let Some(replica) = successor {
             return Some(self.take(group, GroupStepKind::TransferLeader { replica: *replica }));
         }
@@ -263,6 +266,14 @@ impl ActionDriver<'_> {
         let target = replica_on(self.shard, self.action.to_node_id).map(|replica| replica.replica_id);
         let mut shard = self.shard.clone();
         shard.provisional_replica_ids.retain(|replica| Some(*replica) != target);
+        // The preference for leadership moves with its replica, so that the balancer can move a leader's load.
+        let source = replica_on(self.shard, self.action.from_node_id).map(|replica| replica.replica_id);
+        if source == Some(shard.preferred_leader_replica_id)
+            && let Some(heir) = target.filter(|replica| group.voters.contains(replica))
+            && is_for_leaders(self.records, &shard, self.action.to_node_id)
+        {
+            shard.preferred_leader_replica_id = heir;
+        }
         if shard != *self.shard {
             change.put(Record::Shard(shard.clone()));
         }
@@ -276,6 +287,11 @@ impl ActionDriver<'_> {
 
     fn is_alive(&self, replica: u64) -> bool {
         self.observed.held.contains(&(self.shard.shard_id, replica))
+            && !self.node_of(replica).is_some_and(|node| self.observed.is_out_of_service(node))
+    }
+
+    fn node_of(&self, replica: u64) -> Option<u64> {
+        self.shard.replicas.iter().find(|known| known.replica_id == replica).map(|known| known.node_id)
     }
 
     fn take(&self, group: &Group, kind: GroupStepKind) -> StageDecision {

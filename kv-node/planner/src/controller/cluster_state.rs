@@ -2,33 +2,92 @@
 //!
 //! Not here: the planners (`plan`, `repair`, `balance`).
 
-use kv_node_catalog::records::Records;
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_node_catalog::records::{Records, runs};
 use kv_proto::limits::REPLICAS_ROOM;
-use kv_proto::pb::admin::v1::{ActionState, KeyspaceState, Node, NodeState, Replica, Shard};
+use kv_proto::pb::admin::v1::{Action, ActionState, KeyspaceState, Node, NodeState, Replica, ReplicaRole, Shard};
 
 use super::observed::{Group, Observed};
 use super::step::{GroupStep, GroupStepKind, Step};
-use crate::edits::voters::{is_forced_by_operator, odd_at_most, replication_factor};
+use crate::edits::voters::{is_forced_by_operator, odd_at_most, reduced_voters, replication_factor};
 use crate::zones::Zones;
 
+/// After an action has failed or was cancelled, its shard is not moved or merged for this long.
+const RETRY_DELAY_MS: u64 = 20_000;
+
 /// The desired and observed state from which a plan is made.
-#[derive(Clone, Copy)]
 pub(super) struct ClusterState<'a> {
     pub(super) records: &'a Records,
     pub(super) observed: &'a Observed,
-    pub(super) zones: &'a Zones,
+    pub(super) zones: Zones,
+    /// The latest action of each shard.
+    last_actions: BTreeMap<u64, &'a Action>,
+    idle_shards: Vec<&'a Shard>,
+    usable_nodes: usize,
 }
 
 impl<'a> ClusterState<'a> {
+    pub(super) fn new(records: &'a Records, observed: &'a Observed) -> Self {
+        let last_actions = records.actions.values().map(|action| (action.shard_id, action)).collect();
+        let usable = |node: &&Node| node.state() == NodeState::Active && observed.alive.contains(&node.node_id);
+        let usable_nodes = records.nodes.values().filter(usable).count();
+        let zones = Zones::of(records);
+        let mut state = Self { records, observed, zones, last_actions, idle_shards: Vec::new(), usable_nodes };
+        let running = records.actions.values().filter(|action| runs(action));
+        let busy: BTreeSet<u64> = running.flat_map(|action| [action.shard_id, action.merged_shard_id]).collect();
+        let is_idle =
+            |shard: &&Shard| !shard.creating && !busy.contains(&shard.shard_id) && !state.is_being_deleted(shard);
+        state.idle_shards = records.shards.values().filter(is_idle).collect();
+        state
+    }
+
     /// Returns the shards that are neither being created nor deleted, and have no running action.
-    pub(super) fn idle_shards(&self) -> impl Iterator<Item = &'a Shard> + use<'a> {
-        let records = self.records;
-        let deleting = move |shard: &&Shard| {
-            let keyspace = records.keyspaces.get(&shard.keyspace_id);
-            keyspace.is_none_or(|keyspace| keyspace.state() == KeyspaceState::Deleting)
+    pub(super) fn idle_shards(&self) -> impl Iterator<Item = &'a Shard> {
+        self.idle_shards.iter().copied()
+    }
+
+    pub(super) fn is_being_deleted(&self, shard: &Shard) -> bool {
+        self.records
+            .keyspaces
+            .get(&shard.keyspace_id)
+            .is_none_or(|keyspace| keyspace.state() == KeyspaceState::Deleting)
+    }
+
+    /// Whether a shard is idle and measured, and its group is intact and matches the catalog. Only then is it moved for
+    /// balance, or merged.
+    pub(super) fn is_settled(&self, shard: &Shard) -> bool {
+        let id = shard.shard_id;
+        let Some(group) = self.observed.groups.get(&id) else { return false };
+        let is_intact = |replica: &Replica| {
+            let members = if replica.role() == ReplicaRole::Voter { &group.voters } else { &group.learners };
+            members.contains(&replica.replica_id)
+                && self.observed.held.contains(&(id, replica.replica_id))
+                && !self.is_damaged(shard, replica.replica_id)
         };
-        let idle = move |shard: &&Shard| !shard.creating && records.running_action(shard.shard_id).is_none();
-        records.shards.values().filter(idle).filter(move |shard| !deleting(shard))
+        let has_just_failed = |action: &&Action| {
+            action.state() != ActionState::Done && self.observed.now_ms.abs_diff(action.ended_ms) < RETRY_DELAY_MS
+        };
+        self.idle_shards.binary_search_by_key(&id, |idle| idle.shard_id).is_ok()
+            && !(group.is_joint || group.frozen)
+            && group.range_epoch == shard.range_epoch
+            && group.voters.len() + group.learners.len() == shard.replicas.len()
+            && shard.replicas.iter().all(is_intact)
+            && shard.provisional_replica_ids.is_empty()
+            && reduced_voters(self.records, shard).is_none()
+            && self.observed.bytes.contains_key(&id)
+            && !self.observed.stuck.contains(&id)
+            && !self.last_actions.get(&id).is_some_and(has_just_failed)
+    }
+
+    /// Whether a node is active, reachable and fit.
+    pub(super) fn is_available(&self, node: u64) -> bool {
+        self.state(node) == NodeState::Active && self.observed.alive.contains(&node) && self.observed.is_fit(node)
+    }
+
+    /// Whether all replicas must leave a node.
+    pub(super) fn is_departing(&self, node: u64) -> bool {
+        matches!(self.state(node), NodeState::Draining | NodeState::Lost)
     }
 
     pub(super) fn state(&self, node: u64) -> NodeState {
@@ -49,7 +108,7 @@ impl<'a> ClusterState<'a> {
         }
         // Before feature level SPLITS, an operator's override was recorded only in the action. The override does not
         // cover the voters that a later recovery has dropped, and ends with a change of the replication factor.
-        let last = self.records.actions.values().rfind(|action| action.shard_id == shard.shard_id);
+        let last = self.last_actions.get(&shard.shard_id);
         let last = last.filter(|action| action.planned_epoch >= shard.recovered_epoch && shard.voters == 0);
         if last.is_some_and(|action| action.state() == ActionState::Done && is_forced_by_operator(action)) {
             return 0;
@@ -66,7 +125,7 @@ impl<'a> ClusterState<'a> {
     /// Whether a replica could lead its group now.
     pub(super) fn can_lead(&self, shard: &Shard, group: &Group, replica: &Replica) -> bool {
         !self.is_damaged(shard, replica.replica_id)
-            && self.state(replica.node_id) == NodeState::Active
+            && self.is_available(replica.node_id)
             && self.observed.may_lead.contains(&replica.node_id)
             && group.voters.contains(&replica.replica_id)
             && group.caught_up(replica.replica_id)
@@ -90,21 +149,14 @@ impl<'a> ClusterState<'a> {
         self.observed.room.iter().filter(move |(_, room)| **room < needed).map(|(node, _)| *node)
     }
 
-    /// Whether a node can receive replicas: it is reachable, has disk space, and had no long outage recently.
+    /// Whether a node can receive replicas: it is reachable and fit, has disk space, and had no long outage recently.
     pub(super) fn accepts_replicas(&self, node: u64) -> bool {
         let Observed { alive, full, silent, .. } = self.observed;
-        alive.contains(&node) && !full.contains(&node) && !silent.is_suspect(node)
+        alive.contains(&node) && self.observed.is_fit(node) && !full.contains(&node) && !silent.is_suspect(node)
     }
 
-    /// Whether every node that hosts a replica is reachable.
-    pub(super) fn all_hosts_reachable(&self) -> bool {
-        let mut replicas = self.records.shards.values().flat_map(|shard| &shard.replicas);
-        replicas.all(|replica| self.observed.alive.contains(&replica.node_id))
-    }
-
-    /// Counts the active, reachable nodes. Called once per shard, so it must not iterate over shards.
+    /// Counts the active, reachable nodes.
     pub(super) fn usable_nodes(&self) -> usize {
-        let usable = |node: &&Node| node.state() == NodeState::Active && self.observed.alive.contains(&node.node_id);
-        self.records.nodes.values().filter(usable).count()
+        self.usable_nodes
     }
 }

@@ -18,13 +18,12 @@ use kv_raft::transport::{SNAPSHOTS_RECEIVED_AT_ONCE, SNAPSHOTS_SENT_AT_ONCE};
 
 use super::actions::DesiredMembership;
 use super::cluster_state::ClusterState;
-use crate::edits::{replica_on, voter_nodes};
+use super::starts::Starts;
+use crate::edits::replica_on;
 
-/// The most actions that one round starts, which bounds the size of their catalog change.
-pub(super) const STARTS_PER_ROUND_MAX: usize = 128;
-
-/// The most data with which the balancer may fill all slots of a node: 4 minutes at the default snapshot rate.
-const QUEUED_BYTES_MAX: u64 = 32 << 30;
+/// The copies that a node sends at a time, and those that it receives.
+pub(super) const SLOTS: usize = SNAPSHOTS_RECEIVED_AT_ONCE;
+const _: () = assert!(SLOTS == SNAPSHOTS_SENT_AT_ONCE);
 
 /// How urgently a shard needs a copy. The most urgent value sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,39 +61,34 @@ pub(super) struct CopySlots {
 impl CopySlots {
     /// Returns the nodes that can receive no further copy.
     pub(super) fn busy_receivers(&self) -> BTreeSet<u64> {
-        let busy = self.receiving.iter().filter(|(_, copies)| **copies >= SNAPSHOTS_RECEIVED_AT_ONCE);
+        let busy = self.receiving.iter().filter(|(_, copies)| **copies >= SLOTS);
         busy.map(|(node, _)| *node).collect()
+    }
+
+    pub(super) fn sending(&self, node: u64) -> usize {
+        self.sending.get(&node).copied().unwrap_or(0)
+    }
+
+    pub(super) fn receiving(&self, node: u64) -> usize {
+        self.receiving.get(&node).copied().unwrap_or(0)
     }
 
     /// Counts the copy if it has started or all of its nodes have a free slot. Returns whether it was counted.
     pub(super) fn admit(&mut self, copy: &ReplicaCopy) -> bool {
-        let can_send = self.sending.get(&copy.sender).is_none_or(|copies| *copies < SNAPSHOTS_SENT_AT_ONCE);
-        let can_receive =
-            |node: &u64| self.receiving.get(node).is_none_or(|copies| *copies < SNAPSHOTS_RECEIVED_AT_ONCE);
-        let is_admitted = copy.has_started || (can_send && copy.receivers.iter().all(can_receive));
+        let is_free =
+            self.sending(copy.sender) < SLOTS && copy.receivers.iter().all(|node| self.receiving(*node) < SLOTS);
+        let is_admitted = copy.has_started || is_free;
         if is_admitted {
-            *self.sending.entry(copy.sender).or_default() += copy.receivers.len();
-            for node in &copy.receivers {
-                *self.receiving.entry(*node).or_default() += 1;
-            }
+            self.occupy(copy);
         }
         is_admitted
     }
-}
 
-/// The copies that the balancer has planned for one node in one direction.
-#[derive(Default)]
-struct PlannedCopies {
-    count: usize,
-    bytes: u64,
-}
-
-impl PlannedCopies {
-    /// Adds a copy. Returns whether a repair would still get one of the node's `slots` at once, or soon.
-    fn add(&mut self, bytes: u64, slots: usize) -> bool {
-        self.count += 1;
-        self.bytes = self.bytes.saturating_add(bytes);
-        self.count < slots || self.bytes <= QUEUED_BYTES_MAX
+    pub(super) fn occupy(&mut self, copy: &ReplicaCopy) {
+        *self.sending.entry(copy.sender).or_default() += copy.receivers.len();
+        for node in &copy.receivers {
+            *self.receiving.entry(*node).or_default() += 1;
+        }
     }
 }
 
@@ -104,11 +98,13 @@ impl ClusterState<'_> {
         let is_healthy = |replica: &&Replica| {
             replica.role() == ReplicaRole::Voter
                 && self.observed.alive.contains(&replica.node_id)
+                && !self.observed.is_out_of_service(replica.node_id)
                 && self.state(replica.node_id) != NodeState::Lost
                 && !self.is_damaged(shard, replica.replica_id)
         };
         let healthy_voters = shard.replicas.iter().filter(is_healthy).count();
-        let is_degraded = healthy_voters < voter_nodes(shard).len().max(self.voters_wanted(shard));
+        let voters = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter).count();
+        let is_degraded = healthy_voters < voters.max(self.voters_wanted(shard));
         if is_degraded { Urgency::Degraded { healthy_voters } } else { Urgency::Routine }
     }
 
@@ -123,8 +119,10 @@ impl ClusterState<'_> {
         let has_data = |node: u64| member_on(node).is_some_and(|id| group.voters.contains(&id) || group.caught_up(id));
         let goal = DesiredMembership::of(action, shard);
         let nodes = goal.voters.union(&goal.learners).copied();
-        // A learner with a full disk may refuse its copy for good, and must not keep the sender's slot.
-        let is_stuck = |node: u64| self.observed.full.contains(&node) && member_on(node).is_some();
+        // A learner with a full or hung disk may refuse its copy for good, and must not keep the sender's slot.
+        let is_stuck = |node: u64| {
+            (self.observed.full.contains(&node) || self.observed.is_out_of_service(node)) && member_on(node).is_some()
+        };
         let receives = |node: &u64| self.observed.alive.contains(node) && !has_data(*node) && !is_stuck(*node);
         let receivers: Vec<u64> = nodes.filter(receives).collect();
         (!receivers.is_empty()).then(|| ReplicaCopy {
@@ -136,9 +134,9 @@ impl ClusterState<'_> {
         })
     }
 
-    /// Returns the copies of the running actions, in the order in which they are offered slots.
-    pub(super) fn copy_queue(&self) -> Vec<ReplicaCopy> {
-        let running = self.records.actions.values().filter(|action| runs(action));
+    /// Returns the copies of the running actions and of those that start, in the order in which they are offered slots.
+    pub(super) fn copy_queue(&self, starting: &[Action]) -> Vec<ReplicaCopy> {
+        let running = self.records.actions.values().filter(|action| runs(action)).chain(starting);
         let mut copies: Vec<ReplicaCopy> = running.filter_map(|action| self.copy_of(action)).collect();
         copies.sort_by_key(|copy| (!copy.has_started, copy.urgency, copy.action_id));
         copies
@@ -147,20 +145,15 @@ impl ClusterState<'_> {
     /// Returns the ids of the running actions that must wait for a slot.
     pub(super) fn waiting_actions(&self) -> BTreeSet<u64> {
         let mut slots = CopySlots::default();
-        self.copy_queue().into_iter().filter(|copy| !slots.admit(copy)).map(|copy| copy.action_id).collect()
+        self.copy_queue(&[]).into_iter().filter(|copy| !slots.admit(copy)).map(|copy| copy.action_id).collect()
     }
 
-    /// Returns how many of these moves, given as shard and target node, the balancer may start. A repair cannot
-    /// interrupt a copy, so only short copies may take the last slot of a node.
-    pub(super) fn copies_allowed(&self, moves: impl Iterator<Item = (u64, u64)>) -> usize {
-        let mut sending = BTreeMap::<u64, PlannedCopies>::new();
-        let mut receiving = BTreeMap::<u64, PlannedCopies>::new();
-        let leaves_a_slot = |(shard, to): &(u64, u64)| {
-            let bytes = self.observed.bytes.get(shard).copied().unwrap_or(0);
-            let sender = self.observed.groups.get(shard).map_or(0, |group| group.leader_node);
-            sending.entry(sender).or_default().add(bytes, SNAPSHOTS_SENT_AT_ONCE)
-                && receiving.entry(*to).or_default().add(bytes, SNAPSHOTS_RECEIVED_AT_ONCE)
-        };
-        moves.take_while(leaves_a_slot).count()
+    /// Returns the slots that copies use or wait for.
+    pub(super) fn used_slots(&self, starts: &Starts) -> CopySlots {
+        let mut slots = CopySlots::default();
+        for copy in self.copy_queue(&starts.actions) {
+            slots.occupy(&copy);
+        }
+        slots
     }
 }

@@ -100,6 +100,35 @@ pub enum SplitRefusal {
 /// CPU use in cores, averaged over one minute and over ten.
 pub type Cores = [f64; 2];
 
+/// Estimates of a CPU load, in cores.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct CpuLoad {
+    /// The load that has lasted for minutes, and still does.
+    pub sustained: f64,
+    /// The highest sustained load of the past, which fades over hours.
+    pub remembered: f64,
+    /// The higher of `remembered` and the load in the busiest of the last minutes.
+    pub peak: f64,
+}
+
+/// The CPU load of a shard's replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct ShardLoad {
+    /// The load on the leader's node.
+    pub leader: CpuLoad,
+    /// The load on each other replica's node.
+    pub follower: CpuLoad,
+}
+
+/// The CPU loads that the controller has derived from successive polls.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Loads {
+    /// By shard.
+    pub shards: BTreeMap<u64, ShardLoad>,
+    /// The load of each node that its replicas do not cause.
+    pub overheads: BTreeMap<u64, CpuLoad>,
+}
+
 /// The result of polling all nodes once.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Observed {
@@ -146,8 +175,6 @@ pub struct Observed {
     pub unsplittable: BTreeSet<u64>,
     /// Shards that could not be split by load recently, and why.
     pub split_refusals: BTreeMap<u64, SplitRefusal>,
-    /// Responding nodes that are unfit or have not recovered for long enough. They receive no leaders or replicas.
-    pub sick: BTreeSet<u64>,
     /// Adjacent shards may be merged after staying small for this long; 0 disables merges.
     pub merge_after_ms: u64,
     /// Whether the cluster has been stable for long enough to balance it.
@@ -156,8 +183,8 @@ pub struct Observed {
     pub machines: BTreeMap<u64, Machine>,
     /// CPU use by (shard, replica). Idle replicas are absent.
     pub costs: BTreeMap<(u64, u64), Cores>,
-    /// Whether the load figures are reliable, which they are not just after a leader has moved.
-    pub measured: bool,
+    /// The load that shards take along when they move.
+    pub loads: Arc<Loads>,
 }
 
 /// The controller's latest observation; empty on a node whose controller is inactive.
@@ -218,6 +245,12 @@ impl Observed {
     #[must_use]
     pub fn is_fit(&self, node: u64) -> bool {
         !self.unfit.contains_key(&node) && !self.on_probation.contains(&node)
+    }
+
+    /// Whether a node runs, but its replicas cannot work.
+    #[must_use]
+    pub fn is_out_of_service(&self, node: u64) -> bool {
+        self.unfit.get(&node).is_some_and(|cause| cause.is_out_of_service())
     }
 
     fn add(&mut self, node: u64, replica: &ReplicaStatus) {

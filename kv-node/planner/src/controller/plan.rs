@@ -1,9 +1,10 @@
 //! The controller's planner: compares the catalog with the observed cluster and returns one round's steps. No I/O.
 //!
 //! In order: record completed work, advance running actions, align the descriptors of idle shards with their Raft
-//! groups, move leaders off draining nodes, and start new actions. Load is balanced last, and only in a stable cluster.
+//! groups, move leaders off draining nodes, and start new work. The free copy slots go to repairs, then to zone
+//! corrections, then to drains, and then to the balancer.
 //!
-//! Invariants: balancing starts nothing while other work is pending.
+//! Invariants: no work waits for an action on another shard, except for its copy slots.
 //!
 //! Not here: choosing new actions (`repair`, `balance`), the steps of one action (`actions`).
 
@@ -12,22 +13,28 @@ use kv_node_catalog::change::Change;
 use kv_node_catalog::records::{Record, Records, runs};
 use kv_node_catalog::view::is_member;
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::admin::v1::{Action, Keyspace, KeyspaceState, MergeShardsRequest, Node, NodeState, Shard};
+use kv_proto::pb::admin::v1::{
+    Action, BalanceStep, Cluster, Keyspace, KeyspaceState, MergeShardsRequest, Node, NodeState, Shard,
+};
 
 use super::cluster_state::ClusterState;
+use super::copies::Urgency;
 use super::observed::{Group, Observed};
+use super::starts::Starts;
 use super::step::{GroupStepKind, Step, catalog};
 use super::{actions, deletion};
 use crate::edits::merges::{self, reshaped};
 use crate::edits::nodes::holds;
 use crate::edits::{keyspaces, levels};
-use crate::zones::Zones;
 
 /// Maximum number of ended actions kept for operators to inspect.
 const ENDED_KEPT: usize = 100;
 
 /// For this long, an operator's ended action is kept in preference to automatic ones, so that kvctl learns its outcome.
 const OUTCOME_KEPT_MS: u64 = 60_000;
+
+/// The balancer waits this long after an operator's action starts or ends, because further commands often follow.
+const OPERATOR_PAUSE_MS: u64 = 5000;
 
 /// For this long after it has joined, a node that has not responded counts as starting.
 const STARTUP_MS: u64 = 10_000;
@@ -52,40 +59,68 @@ pub fn awaits_nodes(records: &Records, observed: &Observed) -> bool {
 /// Returns all steps of this round.
 #[must_use]
 pub fn plan(records: &Records, observed: &Observed) -> Vec<Step> {
-    if records.cluster.is_none() {
-        return Vec::new();
+    let Some(cluster) = &records.cluster else { return Vec::new() };
+    let state = ClusterState::new(records, observed);
+    if let Some(step) = state.note_recoveries() {
+        return vec![step];
     }
-    let zones = Zones::of(records);
-    let state = ClusterState { records, observed, zones: &zones };
-    let steps = state.needed();
-    if !steps.is_empty() || state.balance_blocker().is_some() {
-        return steps;
-    }
-    let steps = state.balance().steps;
-    if steps.is_empty() { state.merge_smallest().into_iter().collect() } else { steps }
+    let mut steps: Vec<Step> = Vec::new();
+    steps.extend(state.settle_creation());
+    steps.extend(state.raise_level());
+    steps.extend(state.default_keyspace());
+    steps.extend(state.deletions());
+    steps.extend(state.nodes_done());
+    steps.extend(state.advance_actions());
+    steps.extend(state.settle());
+    steps.extend(state.drain_leaders());
+    let (starts, others) = state.new_work(cluster, state.balance_blocker().is_none());
+    steps.extend(starts.step());
+    steps.extend(others);
+    // Last, so that earlier steps that are conditional on the node records do not conflict.
+    steps.extend(state.note_nodes());
+    steps.extend(state.forget_ended());
+    steps
 }
 
-impl ClusterState<'_> {
-    /// Returns the required steps, which take priority over balancing.
-    pub(super) fn needed(&self) -> Vec<Step> {
-        if let Some(step) = self.note_recoveries() {
-            return vec![step];
+impl<'a> ClusterState<'a> {
+    /// Returns why the balancer must wait, if it must.
+    pub(super) fn balance_blocker(&self) -> Option<String> {
+        if self.records.cluster.as_ref().is_some_and(|cluster| cluster.balance_paused) {
+            return Some("it is paused".to_owned());
         }
-        let mut steps: Vec<Step> = Vec::new();
-        steps.extend(self.settle_creation());
-        steps.extend(self.raise_level());
-        steps.extend(self.default_keyspace());
-        steps.extend(self.deletions());
-        steps.extend(self.nodes_done());
-        steps.extend(self.advance_actions());
-        steps.extend(self.settle());
-        steps.extend(self.drain_leaders());
-        steps.extend(self.begin());
-        steps.extend(self.split_largest());
-        // Last, so that earlier steps that are conditional on the node records do not conflict.
-        steps.extend(self.note_nodes());
-        steps.extend(self.forget_ended());
-        steps
+        let is_recent = |action: &Action| {
+            let changed_ms = if runs(action) { action.started_ms } else { action.ended_ms };
+            action.reason.is_empty() && self.observed.now_ms.abs_diff(changed_ms) < OPERATOR_PAUSE_MS
+        };
+        (!self.observed.calm || self.records.actions.values().any(is_recent))
+            .then(|| "nodes or shards changed a few seconds ago".to_owned())
+    }
+
+    /// Plans the actions and moves that start in this round, and returns them with a split and the leader transfers.
+    pub(super) fn new_work(&'a self, cluster: &Cluster, balances: bool) -> (Starts, Vec<Step>) {
+        let mut starts = Starts::new(cluster.clone());
+        let needy = self.needy_shards();
+        starts.claimed.extend(needy.iter().map(|(_, shard)| shard.shard_id));
+        let (repairs, drains) = needy.split_at(needy.partition_point(|(urgency, _)| *urgency != Urgency::Routine));
+        self.start_repairs(repairs, &mut starts);
+        if balances {
+            self.spread_over_zones(&mut starts);
+        }
+        self.start_repairs(drains, &mut starts);
+        let mut split = self.split_largest(&mut starts);
+        let mut steps = Vec::new();
+        if balances {
+            self.start_merges(&mut starts);
+            let (by_load, transfers) = self.balance(&mut starts);
+            if let Some(by_load) = &by_load {
+                let what = format!("splits shard {} into two halves of equal load", by_load.shard);
+                starts.descriptions.push(BalanceStep { what, why: by_load.why.clone() });
+            }
+            (split, steps) = (split.or(by_load), transfers);
+        }
+        // A split would take the id of an action that this round starts.
+        steps.extend(split.filter(|_| starts.actions.is_empty()).map(Step::AutoSplit));
+        (starts, steps)
     }
 
     /// Marks shards that elected their first leader as created, and keyspaces as ready once all their shards are.
@@ -151,7 +186,8 @@ impl ClusterState<'_> {
     /// Marks empty draining nodes as drained, and lost nodes as removed once their replicas are replaced.
     fn nodes_done(&self) -> Option<Step> {
         let mut change = Change::default();
-        for node in self.records.nodes.values().filter(|node| holds(self.records, node.node_id).is_empty()) {
+        let departing = self.records.nodes.values().filter(|node| self.is_departing(node.node_id));
+        for node in departing.filter(|node| holds(self.records, node.node_id).is_empty()) {
             let involved = |action: &Action| {
                 runs(action) && (action.from_node_id == node.node_id || action.to_node_id == node.node_id)
             };
@@ -207,7 +243,7 @@ impl ClusterState<'_> {
 
     /// Returns the target of an interrupted merge of this shard whose result the catalog lacks. Merging them again
     /// determines their boundary. This happens if a step of a replaced controller was still applied.
-    fn interrupted_merge_target<'a>(&'a self, shard: &Shard, group: &Group) -> Option<&'a Shard> {
+    fn interrupted_merge_target(&self, shard: &Shard, group: &Group) -> Option<&'a Shard> {
         if !group.frozen && group.range_epoch <= shard.range_epoch {
             return None;
         }

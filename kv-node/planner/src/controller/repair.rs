@@ -3,8 +3,8 @@
 //!
 //! Invariants:
 //! - an action starts only if its nodes have a free slot for its copy;
-//! - an unreachable node's replica is replaced only if its shard has a quorum without it and most nodes are reachable,
-//!   and never onto a disk that it might fill;
+//! - the replica of an unreachable or sick node is replaced only if its shard has a quorum without it and most nodes
+//!   work, and never onto a disk that it might fill;
 //! - where possible, a replica moves within its zone or to a zone without a replica of the shard.
 //!
 //! Not here: the slots (`copies`), the steps of one action (`actions`), measuring downtime (`downtime`).
@@ -12,15 +12,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use kv_node_catalog::change::Change;
-use kv_node_catalog::records::Record;
+use kv_node_catalog::records::runs;
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{Action, NodeState, Replica, ReplicaRole, Shard};
 
 use super::cluster_state::ClusterState;
-use super::copies::{CopySlots, STARTS_PER_ROUND_MAX, Urgency};
-use super::step::{Step, catalog};
-use crate::edits::actions::{Caller, movement, removal, voters, watch};
+use super::copies::{CopySlots, Urgency};
+use super::starts::Starts;
+use crate::edits::actions::{Caller, movement, removal, voters};
 use crate::edits::nodes::{has_voter_elsewhere, spare_learner};
 use crate::edits::{BY_CHECK, BY_DRAIN, FORCE_QUORUM, replica_on, voter_nodes};
 use crate::placement::PlacementCounts;
@@ -32,54 +31,57 @@ struct Targets {
     slots: CopySlots,
 }
 
-impl ClusterState<'_> {
-    /// Starts repair actions. They share one catalog change, since each allocates an id from the same counter.
-    pub(super) fn begin(&self) -> Option<Step> {
-        let mut cluster = self.records.cluster.clone()?;
-        let counts = PlacementCounts::of(self.records)
-            .only(|node| self.accepts_replicas(node) || self.is_back_soon(node))
-            .without(|node| self.is_back_soon(node));
-        let mut targets = Targets { counts, slots: CopySlots::default() };
-        let gone = self.gone();
+impl<'a> ClusterState<'a> {
+    /// Returns the shards that need a repair, a drain or fewer voters, most urgent first.
+    pub(super) fn needy_shards(&self) -> Vec<(Urgency, &'a Shard)> {
+        let (gone, targets) = (self.gone(), self.targets(&[]));
         let needy = self.idle_shards().filter(|shard| self.repair(shard, &gone, &targets, 0).is_some());
         let mut needy: Vec<(Urgency, &Shard)> = needy.map(|shard| (self.urgency(shard), shard)).collect();
         // Every action needs the catalog. Then the longest copies start first, so that none runs alone at the end.
-        needy.sort_by_key(|(urgency, shard)| {
+        needy.sort_by_cached_key(|(urgency, shard)| {
             (*urgency, shard.shard_id != SYSTEM_SHARD.0, Reverse(self.observed.bytes.get(&shard.shard_id).copied()))
         });
-        let mut running = self.copy_queue().into_iter().peekable();
-        let mut change = Change::default();
-        let mut started = 0;
+        needy
+    }
+
+    /// Starts the actions of the needy shards for which there are free slots.
+    pub(super) fn start_repairs(&self, needy: &[(Urgency, &Shard)], starts: &mut Starts) {
+        if needy.is_empty() {
+            return;
+        }
+        let (gone, mut targets) = (self.gone(), self.targets(&starts.actions));
+        let mut running = self.copy_queue(&starts.actions).into_iter().peekable();
         for (urgency, shard) in needy {
-            while let Some(copy) = running.next_if(|copy| copy.precedes(urgency)) {
+            if starts.is_full() {
+                break;
+            }
+            while let Some(copy) = running.next_if(|copy| copy.precedes(*urgency)) {
                 targets.slots.admit(&copy);
             }
-            let Some(action) = self.repair(shard, &gone, &targets, cluster.next_action_id) else { continue };
+            let Some(action) = self.repair(shard, &gone, &targets, 0) else { continue };
             if self.copy_of(&action).is_some_and(|copy| !targets.slots.admit(&copy)) {
                 continue;
             }
-            let nodes = action.voter_node_ids.iter().copied().chain([action.to_node_id]);
-            for node in nodes.filter(|node| replica_on(shard, *node).is_none()) {
-                targets.counts.add_replica(node);
-            }
-            cluster.next_action_id += 1;
-            watch(&mut change, &action);
-            change.put(Record::Action(action));
-            started += 1;
-            if started == STARTS_PER_ROUND_MAX {
-                break;
+            count_new_replicas(&mut targets.counts, shard, &action);
+            starts.start_repair(action);
+        }
+    }
+
+    fn targets(&self, starting: &[Action]) -> Targets {
+        let mut counts = PlacementCounts::of(self.records)
+            .only(|node| self.accepts_replicas(node) || self.is_back_soon(node))
+            .without(|node| self.is_back_soon(node));
+        for action in self.records.actions.values().filter(|action| runs(action)).chain(starting) {
+            if let Some(shard) = self.records.shards.get(&action.shard_id) {
+                count_new_replicas(&mut counts, shard, action);
             }
         }
-        if change.is_empty() {
-            return None;
-        }
-        change.put(Record::Cluster(cluster));
-        catalog(change, "begins actions")
+        Targets { counts, slots: CopySlots::default() }
     }
 
     /// Returns the repair action that a shard needs, if any.
     fn repair(&self, shard: &Shard, gone: &BTreeSet<u64>, targets: &Targets, action_id: u64) -> Option<Action> {
-        let leaves = |node: &u64| matches!(self.state(*node), NodeState::Draining | NodeState::Lost);
+        let leaves = |node: &u64| self.is_departing(*node);
         let caller = Caller { now_ms: self.observed.now_ms, epoch: shard.epoch, force: &[] };
         if let Some(action) = self.remove_surplus(shard, action_id) {
             return Some(action);
@@ -87,14 +89,15 @@ impl ClusterState<'_> {
         // Replacing a dead voter has priority over a drain when both need the same free node.
         if let Some((from, to)) = self.replace_gone(shard, gone, targets) {
             let minutes = self.observed.silent.nodes.get(&from).map_or(0, |silent| silent.as_secs() / 60);
-            let reason = format!("node {from} has been unreachable for {minutes} minutes");
+            let condition = if self.observed.is_out_of_service(from) { "unfit" } else { "unreachable" };
+            let reason = format!("node {from} has been {condition} for {minutes} minutes");
             return Some(Action { reason, ..movement(shard, from, to, action_id, &caller) });
         }
         if let Some(from) = shard.replicas.iter().map(|replica| replica.node_id).filter(leaves).min() {
             let is_lost = self.state(from) == NodeState::Lost;
             let reason =
                 if is_lost { format!("the data of node {from} is lost") } else { format!("node {from} is draining") };
-            let learner = || spare_learner(self.records, shard, from).filter(|node| self.observed.alive.contains(node));
+            let learner = || spare_learner(self.records, shard, from).filter(|node| self.is_in_service(*node));
             if let Some(to) = self.new_host(shard, from, targets).or_else(learner) {
                 return Some(Action { reason, ..movement(shard, from, to, action_id, &caller) });
             }
@@ -115,7 +118,7 @@ impl ClusterState<'_> {
         }
         while nodes.len() < wanted {
             // Prefer an existing learner, which already has the data.
-            let is_new = |node: &u64| !nodes.contains(node) && self.observed.alive.contains(node);
+            let is_new = |node: &u64| !nodes.contains(node) && self.is_in_service(*node);
             let learner = shard
                 .replicas
                 .iter()
@@ -151,23 +154,26 @@ impl ClusterState<'_> {
         mut excluded: BTreeSet<u64>,
         targets: &Targets,
     ) -> Option<u64> {
-        let best = targets.counts.least(beside, &excluded)?;
+        let best = targets.counts.least_for(shard.keyspace_id, beside, &excluded)?;
         let busy = targets.slots.busy_receivers();
         if !busy.contains(&best) || self.urgency(shard) == Urgency::Routine {
             return Some(best);
         }
         excluded.extend(busy.into_iter().chain(self.without_room_for(shard)));
         let is_as_good = |node: &u64| self.zones.crowd(*node, beside) <= self.zones.crowd(best, beside);
-        Some(targets.counts.least(beside, &excluded).filter(is_as_good).unwrap_or(best))
+        Some(targets.counts.least_for(shard.keyspace_id, beside, &excluded).filter(is_as_good).unwrap_or(best))
     }
 
-    /// Returns the nodes that have been unreachable for too long. Returns none while at least half of the nodes with
-    /// replicas are unreachable: that suggests a network or power outage, and the others could not hold all the data.
+    /// Returns the nodes that have been out of service for too long. Returns none while at least half of the nodes with
+    /// replicas are out: that suggests a network or power outage, and the others could not hold all the data.
     fn gone(&self) -> BTreeSet<u64> {
+        if self.observed.silent.nodes.is_empty() {
+            return BTreeSet::new();
+        }
         let replicas = self.records.shards.values().flat_map(|shard| &shard.replicas);
         let holders: BTreeSet<u64> = replicas.map(|replica| replica.node_id).collect();
         let (answer, silent): (BTreeSet<u64>, BTreeSet<u64>) =
-            holders.into_iter().partition(|node| self.observed.alive.contains(node));
+            holders.into_iter().partition(|node| self.is_in_service(*node));
         let is_gone = |node: &u64| answer.len() > silent.len() && self.observed.silent.is_gone(*node);
         silent.iter().copied().filter(is_gone).collect()
     }
@@ -175,9 +181,10 @@ impl ClusterState<'_> {
     /// Returns a dead node with a voter of the shard, and the node to replace it. The dead node stays a member: if it
     /// returns, it destroys the replaced replicas and accepts new ones.
     fn replace_gone(&self, shard: &Shard, gone: &BTreeSet<u64>, targets: &Targets) -> Option<(u64, u64)> {
+        gone.first()?;
         let voters = voter_nodes(shard);
         let from = *voters.intersection(gone).next()?;
-        let answering = voters.intersection(&self.observed.alive).count();
+        let answering = voters.iter().filter(|node| self.is_in_service(**node)).count();
         if answering * 2 <= voters.len() || !self.observed.groups.contains_key(&shard.shard_id) {
             return None;
         }
@@ -210,8 +217,20 @@ impl ClusterState<'_> {
         safe.then(|| removal(shard, wrong.node_id, action_id, &Caller { force: &force, ..*caller }))
     }
 
+    fn is_in_service(&self, node: u64) -> bool {
+        self.observed.alive.contains(&node) && !self.observed.is_out_of_service(node)
+    }
+
     /// Whether the node is in a forced drain, which allows shards to continue with fewer replicas.
     fn is_drain_forced(&self, node: u64) -> bool {
         self.records.nodes.get(&node).is_some_and(|node| node.state() == NodeState::Draining && node.drain_forced)
+    }
+}
+
+/// Counts the replicas that an action has yet to add to the catalog.
+fn count_new_replicas(counts: &mut PlacementCounts, shard: &Shard, action: &Action) {
+    let nodes = action.voter_node_ids.iter().copied().chain([action.to_node_id]);
+    for node in nodes.filter(|node| replica_on(shard, *node).is_none()) {
+        counts.add_replica(shard.keyspace_id, node);
     }
 }

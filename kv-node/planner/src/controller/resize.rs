@@ -1,27 +1,30 @@
 //! Plans automatic splits of large shards and merges of small adjacent ones. No I/O.
 //!
 //! Invariants:
-//! - one starts per round, since each allocates an id from the same counter;
+//! - one split starts per round, and merges of disjoint pairs run concurrently;
 //! - a keyspace with automatic splits turned off is left alone;
 //! - only automatic splits are undone by automatic merges, and not if the result would soon be split again.
 //!
 //! Not here: executing splits and merges (`split`, `merge`), load-based splits (`balance`), the default split size
 //! (`split_size`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use kv_node_catalog::records::runs;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::levels::SPLITS;
 use kv_proto::limits::SPLIT_BYTES;
-use kv_proto::pb::admin::v1::{MergeShardsRequest, NodeState, Shard, SplitMode};
+use kv_proto::pb::admin::v1::{Action, ActionKind, BalanceStep, MergeShardsRequest, NodeState, Shard, SplitMode};
 use kv_raft::replica::Replica;
 
 use super::cluster_state::ClusterState;
 use super::observed::Observed;
 use super::split_size::SplitSizes;
-use super::step::{AutoSplit, Step};
+use super::starts::Starts;
+use super::step::AutoSplit;
 use crate::edits::levels::of_cluster;
 use crate::edits::merges;
+use crate::placement::weight;
 
 /// The unit of sizes in messages.
 const MEBIBYTE: u64 = 1 << 20;
@@ -36,11 +39,18 @@ const COPIED_BYTES: u64 = 64 * MEBIBYTE;
 /// Maximum ten-minute CPU use of both shards together, so that a load-based split is not undone.
 const IDLE_CORES: f64 = 0.1;
 
+/// The most of a node's CPU capacity that both leaders together may have used in the last hours. A load that returns
+/// then finds its shards still split.
+const IDLE_UTILIZATION: f64 = 0.1;
+
+/// The most automatic merges at a time.
+const MERGES_AT_ONCE: usize = 16;
+
 /// The delay before another automatic merge of a shard whose rows did not fit in a merge step. Each attempt briefly
 /// freezes the shard, and fails until a client shrinks those rows.
 const OVERSIZED_BACKOFF_MS: u64 = 24 * 3600 * 1000;
 
-impl ClusterState<'_> {
+impl<'a> ClusterState<'a> {
     /// Whether the shard may be split or merged automatically.
     pub(super) fn may_resize(&self, shard: &Shard) -> bool {
         let keyspace = self.records.keyspaces.get(&shard.keyspace_id);
@@ -82,11 +92,51 @@ impl ClusterState<'_> {
         })
     }
 
-    /// Starts merging the smallest eligible pair of adjacent shards.
-    pub(super) fn merge_smallest(&self) -> Option<Step> {
+    /// Whether two shards have had little load, now and in the last hours.
+    fn are_idle(&self, shards: [&Shard; 2]) -> bool {
+        let observed = self.observed;
+        let replicas = shards.iter().flat_map(|shard| shard.replicas.iter().map(|on| (shard.shard_id, on.replica_id)));
+        let cores: f64 = replicas.filter_map(|replica| observed.costs.get(&replica)).map(|[_, ten]| ten).sum();
+        let utilization = |shard: &Shard| {
+            let node = observed.groups.get(&shard.shard_id)?.leader_node;
+            let threads = observed.machines.get(&node).filter(|machine| machine.cores > 0)?.cores;
+            let capacity = f64::from(threads) * f64::from(weight(self.records.nodes.get(&node)?)) / 100.0;
+            Some(observed.loads.shards.get(&shard.shard_id)?.leader.remembered / capacity)
+        };
+        cores <= IDLE_CORES && shards.into_iter().filter_map(utilization).sum::<f64>() <= IDLE_UTILIZATION
+    }
+
+    /// Starts merging the smallest eligible pairs of adjacent shards, and claims all such pairs.
+    pub(super) fn start_merges(&self, starts: &mut Starts) {
+        let is_merge = |action: &&Action| runs(action) && action.kind() == ActionKind::Merge;
+        let mut running = self.records.actions.values().filter(is_merge).count();
+        let mut paired = BTreeSet::new();
+        for (bytes, target, source) in self.mergeable_pairs() {
+            let pair = [target.shard_id, source.shard_id];
+            let is_taken = |id: &u64| paired.contains(id) || starts.claimed.contains(id);
+            if pair.iter().any(is_taken) {
+                continue;
+            }
+            paired.extend(pair);
+            if running >= MERGES_AT_ONCE || starts.is_full() || pair.iter().any(|id| starts.changes(*id)) {
+                continue;
+            }
+            let request = MergeShardsRequest { shard_id: target.shard_id, epoch: target.epoch };
+            let why = format!("it and the next shard hold {} MiB together", bytes.div_ceil(MEBIBYTE));
+            let Ok((_, action)) = merges::merge(self.records, &request, &why, self.observed.now_ms) else { continue };
+            let action_id = starts.start(action);
+            let what = format!("merges shards {} and {}", target.shard_id, source.shard_id);
+            starts.describe(format!("action {action_id} {what}: {why}"), BalanceStep { what, why });
+            running += 1;
+        }
+        starts.claimed.append(&mut paired);
+    }
+
+    /// Returns the pairs that may be merged, as their size, target and source, smallest first.
+    fn mergeable_pairs(&self) -> Vec<(u64, &'a Shard, &'a Shard)> {
         let Observed { now_ms, merge_after_ms, .. } = *self.observed;
         if merge_after_ms == 0 {
-            return None;
+            return Vec::new();
         }
         // Both ranges must have been unchanged for that long, so that splits for an hourly load survive until it
         // returns.
@@ -94,48 +144,45 @@ impl ClusterState<'_> {
             |shard: &&Shard| now_ms.saturating_sub(shard.range_changed_ms) >= merge_after_ms && self.may_resize(shard);
         let quiet: Vec<&Shard> = self.idle_shards().filter(is_quiet).collect();
         let ends: BTreeMap<_, _> = quiet.iter().map(|shard| ((shard.keyspace_id, &shard.end), *shard)).collect();
-        let cores = |shard: &Shard| -> f64 {
-            let replicas = shard.replicas.iter().map(|replica| (shard.shard_id, replica.replica_id));
-            replicas.filter_map(|replica| self.observed.costs.get(&replica)).map(|[_, ten]| ten).sum()
+        let is_ready = |shard: &Shard| {
+            self.is_settled(shard) && shard.replicas.iter().all(|replica| self.is_available(replica.node_id))
         };
-        let joined = |source: &&Shard| {
+        let joined = |source: &&'a Shard| {
             let target = *ends.get(&(source.keyspace_id, &source.start))?;
             let [left, right] = [target, *source].map(|shard| self.observed.bytes.get(&shard.shard_id).copied());
             let bytes = left? + right?;
             let copied = right?;
             let is_small =
                 bytes <= self.split_threshold(target, SPLIT_BYTES)? / MERGE_SIZE_DIVISOR && copied <= COPIED_BYTES;
-            (is_small && cores(target) + cores(source) <= IDLE_CORES).then_some((bytes, target))
+            let is_due = is_small && self.are_idle([target, source]) && !self.has_oversized_rows(source);
+            (is_due && is_ready(target) && is_ready(source)).then_some((bytes, target, *source))
         };
         // A merge carries only the newest changes over, and a watcher of such a keyspace may be further behind.
         let has_past = |shard: &Shard| {
             self.records.keyspaces.get(&shard.keyspace_id).is_some_and(|keyspace| keyspace.retention_seconds > 0)
         };
         let sources = quiet.iter().filter(|source| source.joinable && !has_past(source));
-        let pairs = sources.filter(|source| !self.has_oversized_rows(source)).filter_map(joined);
-        let (bytes, target) = pairs.min_by_key(|(bytes, _)| *bytes)?;
-        let request = MergeShardsRequest { shard_id: target.shard_id, epoch: target.epoch };
-        let why = format!("it and the next shard hold {} MiB together", bytes.div_ceil(MEBIBYTE));
-        let (change, action) = merges::merge(self.records, &request, &why, self.observed.now_ms).ok()?;
-        let why = format!(
-            "action {} merges shards {} and {}: {why}",
-            action.action_id, target.shard_id, action.merged_shard_id
-        );
-        Some(Step::Catalog { change, why, check: None })
+        let mut pairs: Vec<_> = sources.filter_map(joined).collect();
+        // Equal pairs are taken in key order, which leaves the fewest shards without a partner.
+        pairs.sort_by_key(|(bytes, target, _)| (*bytes, target.start.clone()));
+        pairs
     }
 
-    /// Starts splitting the largest shard that exceeds its split threshold.
-    pub(super) fn split_largest(&self) -> Option<Step> {
+    /// Returns the split of the largest shard that exceeds its split threshold, and claims all such shards.
+    pub(super) fn split_largest(&self, starts: &mut Starts) -> Option<AutoSplit> {
         let defaults = self.default_split_sizes();
         let excess = |shard: &Shard| {
             let most = self.split_threshold(shard, *defaults.get(&shard.keyspace_id)?)?;
             let bytes = *self.observed.bytes.get(&shard.shard_id)?;
             (bytes > most && self.may_resize(shard)).then_some((bytes, most))
         };
-        let large = self.idle_shards().filter_map(|shard| Some((excess(shard)?, shard)));
-        let ((bytes, most), shard) = large.max_by_key(|((bytes, _), _)| *bytes)?;
-        let leader_node = self.observed.groups.get(&shard.shard_id)?.leader_node;
+        let large: Vec<_> = self.idle_shards().filter_map(|shard| Some((excess(shard)?, shard))).collect();
+        starts.claimed.extend(large.iter().map(|(_, shard)| shard.shard_id));
+        let led = large
+            .into_iter()
+            .filter_map(|(sizes, shard)| Some((sizes, shard, self.observed.groups.get(&shard.shard_id)?.leader_node)));
+        let ((bytes, most), shard, leader_node) = led.max_by_key(|((bytes, _), ..)| *bytes)?;
         let why = format!("it holds {} MiB, above the split threshold of {} MiB", bytes / MEBIBYTE, most / MEBIBYTE);
-        Some(Step::AutoSplit(AutoSplit { shard: shard.shard_id, epoch: shard.epoch, leader_node, by_load: false, why }))
+        Some(AutoSplit { shard: shard.shard_id, epoch: shard.epoch, leader_node, by_load: false, why })
     }
 }

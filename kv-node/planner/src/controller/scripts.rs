@@ -10,12 +10,14 @@
 //!   `cancel ACTION`, `split SHARD at=KEY`, `merge SHARD [first=KEY]` (the first chunk ends at KEY), `pause`, `resume`,
 //!   `finish` (an upgrade);
 //! - node state: `kill N`, `start N`, `lost N`, `slow N`, `fast N`, `full N`, `tight N` (no space for another replica),
-//!   `deaf N` (unreachable only for the controller), `knows N level=N` (runs another build);
+//!   `deaf N` (unreachable only for the controller), `knows N level=N` (runs another build), `hang N` (its disk),
+//!   `recover N` (on probation), `fit N`, `disk N bytes=N`, `overhead N cores=CORES`;
 //! - shard state: `leader SHARD node=N`, `damage SHARD node=N`, `stuck SHARD`, `whole SHARD` (has no split key),
 //!   `freeze SHARD` (as a crashed controller leaves it), `overtake SHARD` (raises its range epoch),
 //!   `remember SHARD` and `lag SHARD` (its leader reports the remembered state), `apply SHARD` (ends that lag),
 //!   `joint SHARD` (makes its learners voters in a joint configuration), `uniform SHARD` (leaves that),
-//!   `size SHARD bytes=N`, `load SHARD [leader=CORES] [follower=CORES] [wave=SECONDS]` (a node has 4 cores);
+//!   `size SHARD bytes=N`, `hot SHARD` (has a hot key), `spanned SHARD` (its requests would span a split),
+//!   `load SHARD [leader=CORES] [follower=CORES] [wave=SECONDS]` (a node has 4 cores);
 //! - time: `pass SECONDS`, `unwatched SECONDS` (with no controller), `watch MINUTES` (prints balancing steps);
 //! - output: `show`, `actions`, `silences` (recorded downtime), `outlook` (the balance report).
 //!
@@ -29,13 +31,14 @@ use kv_node_catalog::records::{Record, runs};
 use kv_proto::levels::NEWEST;
 use kv_proto::pb::admin::v1::{
     AddLearnerRequest, ChangeVotersRequest, CreateKeyspaceRequest, KeyspaceKind, LeaderZones, MergeShardsRequest,
-    MoveReplicaRequest, NodeState, PromoteLearnerRequest, RemoveReplicaRequest, SplitShardRequest,
+    MoveReplicaRequest, NodeState, PromoteLearnerRequest, RemoveReplicaRequest, SplitShardRequest, UnfitCause,
     UpdateKeyspaceRequest, UpdateNodeRequest,
 };
 
 use super::costs::Load;
 use super::downtime::DowntimeTracker;
-use super::observed::Levels;
+use super::load::LoadTracker;
+use super::observed::{Levels, SplitRefusal};
 use super::plan::plan;
 use super::world::{POLL_INTERVAL_SECONDS, SILENCE_MAX, ScriptResult, World};
 use crate::edits::survival::Responders;
@@ -94,6 +97,14 @@ impl World {
             "full" => _ = self.full.insert(id),
             "tight" => _ = self.room.insert(id, 0),
             "deaf" => _ = self.deaf.insert(id),
+            "hang" => _ = self.unfit.insert(id, UnfitCause::HungDisk),
+            "recover" => {
+                self.unfit.remove(&id);
+                self.on_probation.insert(id);
+            }
+            "fit" => _ = self.on_probation.remove(&id),
+            "disk" => _ = self.costs.disks.insert(id, number(arguments, "bytes")?),
+            "overhead" => _ = self.costs.overheads.insert(id, arguments.take_key("cores").unwrap_or("0").parse()?),
             "fast" => _ = self.slow.remove(&id),
             _ => return self.set_node(id, NodeState::Lost),
         }
@@ -167,6 +178,7 @@ impl goldenscript::Runner for World {
             }
             "takeover" => {
                 self.silences.forget();
+                self.tracker = LoadTracker::default();
                 Ok(String::new())
             }
             "silences" => Ok(self.silences()),
@@ -250,6 +262,11 @@ impl goldenscript::Runner for World {
                 self.whole.insert(id()?);
                 Ok(String::new())
             }
+            "hot" | "spanned" => {
+                let refusal = if name == "hot" { SplitRefusal::HotKey } else { SplitRefusal::SpanningRequests };
+                self.split_refusals.insert(id()?, refusal);
+                Ok(String::new())
+            }
             "stuck" => {
                 self.stuck.insert(id()?);
                 Ok(String::new())
@@ -312,7 +329,7 @@ impl goldenscript::Runner for World {
                 Ok(String::new())
             }
             "drain" | "undrain" | "remove" | "kill" | "start" | "slow" | "fast" | "full" | "tight" | "deaf"
-            | "lost" => {
+            | "lost" | "hang" | "recover" | "fit" | "disk" | "overhead" => {
                 let node = id()?;
                 self.node_command(name, node, &mut arguments)
             }

@@ -96,7 +96,7 @@ fn only_a_merge_with_an_oversized_step_waits_a_day() {
 }
 
 #[test]
-fn balancing_large_shards_leaves_capacity_for_a_repair() {
+fn balancing_leaves_capacity_for_a_repair() {
     let moves = |shard_bytes| {
         let mut world = cluster(60, shard_bytes);
         world.nodes(4).unwrap();
@@ -105,7 +105,7 @@ fn balancing_large_shards_leaves_capacity_for_a_repair() {
         world.round();
         running(&world).len()
     };
-    assert_eq!([GIB, 20 * GIB].map(moves), [16, 3]);
+    assert_eq!([GIB, 20 * GIB].map(moves), [3, 3]);
 }
 
 #[test]

@@ -203,3 +203,33 @@ fn the_catalog_of_nine_nodes_has_five_voters_unless_an_operator_chose_fewer() {
 fn the_replicas_of_a_keyspace_change_online() {
     run("replicas_change_online");
 }
+
+#[test]
+fn a_sick_node_receives_nothing_and_is_replaced_unless_it_recovers() {
+    run("a_sick_node");
+}
+
+#[test]
+fn an_unreachable_node_and_a_slow_copy_stop_only_their_own_shards() {
+    run("balance_beside_trouble");
+}
+
+#[test]
+fn a_keyspace_spreads_although_the_totals_are_even() {
+    run("a_keyspace_spreads");
+}
+
+#[test]
+fn a_small_disk_hands_over_even_the_replicas_that_it_leads() {
+    run("a_small_disk");
+}
+
+#[test]
+fn the_report_names_each_imbalance_that_cannot_be_corrected() {
+    run("imbalances");
+}
+
+#[test]
+fn a_saturated_node_sends_one_copy_for_balance_at_a_time() {
+    run("copies_leave_room");
+}

@@ -10,18 +10,22 @@ use std::time::Duration;
 
 use kv_node_catalog::Change;
 use kv_node_catalog::records::{Record, Records};
+use kv_node_catalog::view::layout;
 use kv_proto::errors::ServiceError;
+use kv_proto::keys::Layout;
 use kv_proto::levels::FIRST;
 use kv_proto::pb::access::v1::SecurityMode;
-use kv_proto::pb::admin::v1::{Action, Node, NodeState, ReplicaRole, Shard, SplitShardRequest};
+use kv_proto::pb::admin::v1::{Action, Node, NodeState, ReplicaRole, Shard, SplitShardRequest, UnfitCause};
 use kv_proto::pb::raft::v1::ReplicaStepResponse;
+use kv_proto::slot::Slot;
 use kv_proto::timestamp::Timestamp;
 
 use super::committed::CommittedRange;
 use super::costs::Costs;
 use super::downtime::DowntimeTracker;
+use super::load::LoadTracker;
 use super::merge::{MergeBoundary, follow};
-use super::observed::{Group, Levels, Observed, Reconciled};
+use super::observed::{Group, Levels, Observed, Reconciled, SplitRefusal};
 use super::outlook::outlook;
 use super::plan::plan;
 use super::restarts::RestartTracker;
@@ -33,7 +37,8 @@ use crate::edits::{bootstrap, levels, nodes, splits};
 const LAST_INDEX: u64 = 1000;
 pub(super) const POLL_INTERVAL_SECONDS: u64 = 10;
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(600);
-const ROUNDS_MAX: usize = 60;
+const WATCH_INTERVAL_SECONDS: u64 = 15;
+const ROUNDS_MAX: usize = 200;
 
 #[derive(Default)]
 pub(super) struct World {
@@ -42,6 +47,14 @@ pub(super) struct World {
     pub(super) groups: BTreeMap<u64, Group>,
     pub(super) dead: BTreeSet<u64>,
     pub(super) slow: BTreeSet<u64>,
+    pub(super) unfit: BTreeMap<u64, UnfitCause>,
+    pub(super) on_probation: BTreeSet<u64>,
+    /// How long a learner takes to catch up.
+    pub(super) copy_seconds: u64,
+    /// When each shard's latest learner was added.
+    pub(super) copies_started: BTreeMap<u64, u64>,
+    pub(super) tracker: LoadTracker,
+    pub(super) split_refusals: BTreeMap<u64, SplitRefusal>,
     pub(super) held: BTreeSet<(u64, u64)>,
     pub(super) damaged: BTreeSet<(u64, u64)>,
     pub(super) stuck: BTreeSet<u64>,
@@ -74,7 +87,13 @@ impl World {
             }
         }
         self.commit += 1;
-        self.records = change.applied_to(&self.records, Timestamp(self.commit));
+        self.records.version = self.commit;
+        for (key, record) in change.writes() {
+            match record {
+                Some(record) => self.records.insert(record.clone(), Timestamp(self.commit)),
+                None => self.records.remove(key),
+            }
+        }
         Ok(())
     }
 
@@ -89,9 +108,13 @@ impl World {
         !self.dead.contains(&node)
     }
 
+    /// Whether a node is up, and its disk and links work.
+    fn works(&self, node: u64) -> bool {
+        self.is_up(node) && self.unfit.get(&node).is_none_or(|cause| !cause.is_out_of_service())
+    }
+
     pub(super) fn node_of(&self, shard: u64, replica: u64) -> u64 {
-        let replicas = self.records.shards.get(&shard).map(|shard| shard.replicas.clone()).unwrap_or_default();
-        replicas.iter().find(|known| known.replica_id == replica).map_or(0, |known| known.node_id)
+        self.records.shards.get(&shard).map_or(0, |shard| node_of(shard, replica))
     }
 
     pub(super) fn levels_of(&self, node: u64) -> Levels {
@@ -112,14 +135,15 @@ impl World {
     /// Simulates the time between two rounds: nodes apply the catalog, groups elect leaders, and learners catch up.
     pub(super) fn live(&mut self) {
         self.note_level();
-        let mut held = BTreeSet::new();
+        let mut held = Vec::new();
+        let mut groups = std::mem::take(&mut self.groups);
         for shard in self.records.shards.values() {
             for replica in &shard.replicas {
                 if self.is_up(replica.node_id) || self.held.contains(&(shard.shard_id, replica.replica_id)) {
-                    held.insert((shard.shard_id, replica.replica_id));
+                    held.push((shard.shard_id, replica.replica_id));
                 }
             }
-            self.groups.entry(shard.shard_id).or_insert_with(|| {
+            let group = groups.entry(shard.shard_id).or_insert_with(|| {
                 let voters = shard.replicas.iter().map(|replica| replica.replica_id).collect();
                 let leader = shard.preferred_leader_replica_id;
                 let last = LAST_INDEX;
@@ -127,54 +151,51 @@ impl World {
                 let range_end = shard.end.clone();
                 Group { leader, term: 1, voters, last, range_epoch, range_end, ..Group::default() }
             });
+            self.replicate(shard, group);
         }
-        self.held = held;
-        let shards = &self.records.shards;
-        self.groups.retain(|shard, _| shards.contains_key(shard));
-        let nodes: BTreeMap<(u64, u64), u64> = shards
-            .values()
-            .flat_map(|shard| {
-                shard.replicas.iter().map(|replica| ((shard.shard_id, replica.replica_id), replica.node_id))
-            })
-            .collect();
-        for (shard, group) in &mut self.groups {
-            let node = |replica: &u64| nodes.get(&(*shard, *replica)).copied().unwrap_or(0);
-            let up = |replica: &u64| !self.dead.contains(&node(replica));
-            if !up(&group.leader) {
-                let successor = group.voters.iter().find(|replica| up(replica)).copied();
-                if group.voters.iter().filter(|replica| up(replica)).count() * 2 > group.voters.len() {
-                    group.leader = successor.unwrap_or(group.leader);
-                    group.term += 1;
-                }
-            }
-            group.leader_node = node(&group.leader);
-            let others: Vec<u64> = group.voters.iter().chain(&group.learners).copied().collect();
-            for replica in others {
-                if up(&replica) {
-                    let index = if self.slow.contains(&node(&replica)) { LAST_INDEX / 2 } else { LAST_INDEX };
-                    group.matched.insert(replica, index);
-                }
-            }
+        groups.retain(|shard, _| self.records.shards.contains_key(shard));
+        (self.held, self.groups) = (held.into_iter().collect(), groups);
+    }
+
+    fn replicate(&self, shard: &Shard, group: &mut Group) {
+        let up = |replica: &u64| self.works(node_of(shard, *replica));
+        if !up(&group.leader) && group.voters.iter().filter(|replica| up(replica)).count() * 2 > group.voters.len() {
+            group.leader = group.voters.iter().copied().find(up).unwrap_or(group.leader);
+            group.term += 1;
+        }
+        group.leader_node = node_of(shard, group.leader);
+        for replica in group.voters.iter().chain(&group.learners).filter(|replica| up(replica)) {
+            let is_copying = |started: &u64| self.costs.seconds < started + self.copy_seconds;
+            let is_behind = self.slow.contains(&node_of(shard, *replica))
+                || (group.learners.contains(replica)
+                    && self.copies_started.get(&shard.shard_id).is_some_and(is_copying));
+            group.matched.insert(*replica, if is_behind { LAST_INDEX / 2 } else { LAST_INDEX });
         }
     }
 
     pub(super) fn observe(&mut self) -> Observed {
-        let active = self.records.nodes.values().filter(|node| kv_node_catalog::view::is_member(node));
-        let alive: BTreeSet<u64> = active.map(|node| node.node_id).filter(|node| self.is_up(*node)).collect();
-        let silent = self.silences.note(&self.records, &alive, Duration::ZERO);
-        let measured = self.costs.transfers.note(&self.groups, Duration::ZERO);
-        let alive: BTreeSet<u64> = alive.difference(&self.deaf).copied().collect();
-        let machines = alive.iter().map(|node| (*node, self.costs.machine(&self.records, *node))).collect();
+        self.poll(Duration::ZERO)
+    }
+
+    /// Polls the nodes, `passed` after the previous poll.
+    fn poll(&mut self, passed: Duration) -> Observed {
+        let members = self.records.nodes.values().filter(|node| kv_node_catalog::view::is_member(node));
+        let members: Vec<u64> = members.map(|node| node.node_id).collect();
+        let heard = members.iter().copied().filter(|node| self.works(*node)).collect();
+        let silent = self.silences.note(&self.records, &heard, passed);
+        let alive: BTreeSet<u64> =
+            members.into_iter().filter(|node| self.is_up(*node) && !self.deaf.contains(node)).collect();
+        let mut machines = self.costs.machines(&self.records);
+        machines.retain(|node, _| alive.contains(node));
         let held_off = self.restarts.note(&machines, Duration::from_secs(self.costs.seconds));
-        let held = self.held.iter().filter(|(shard, replica)| self.is_up(self.node_of(*shard, *replica)));
-        let led = self.groups.iter().filter(|(_, group)| self.is_up(group.leader_node));
+        let held = self.held.iter().filter(|(shard, id)| self.dead.is_empty() || self.is_up(self.node_of(*shard, *id)));
+        let led = self.groups.iter().filter(|(_, group)| self.works(group.leader_node));
         let current = Reconciled { catalog_version: self.records.version, shards: Vec::new() };
-        Observed {
+        let mut observed = Observed {
             now_ms: 5 + self.costs.seconds * 1000,
             may_lead: alive.clone(),
-            heard: BTreeSet::new(),
-            unfit: BTreeMap::new(),
-            on_probation: BTreeSet::new(),
+            unfit: self.unfit.clone(),
+            on_probation: self.on_probation.clone(),
             silent,
             full: self.full.clone(),
             room: self.room.clone(),
@@ -182,20 +203,21 @@ impl World {
             held_off,
             machines,
             costs: self.costs.of_replicas(),
-            measured,
             levels: alive.iter().map(|node| (*node, self.levels_of(*node))).collect(),
             reconciled: alive.iter().map(|node| (*node, current.clone())).collect(),
-            given_up: BTreeSet::new(),
-            lease_ms: 0,
             alive,
             held: held.copied().collect(),
             damaged: self.damaged.intersection(&self.held).copied().collect(),
             groups: led.map(|(shard, group)| (*shard, self.lagging.get(shard).unwrap_or(group).clone())).collect(),
             stuck: self.stuck.clone(),
             unsplittable: self.whole.clone(),
+            split_refusals: self.split_refusals.clone(),
             merge_after_ms: 2 * 3600 * 1000,
             calm: self.calm,
-        }
+            ..Observed::default()
+        };
+        observed.loads = self.tracker.note(&self.records, &observed, passed);
+        observed
     }
 
     pub(super) fn execute(&mut self, base: &Records, steps: Vec<Step>) -> String {
@@ -229,13 +251,14 @@ impl World {
         lines
     }
 
-    /// Finds a key as the leader would: the next number, in a hash keyspace one of the shard.
+    /// Finds a key as the leader would: the next number, or in a hash keyspace a key of the middle slot.
     fn split(&mut self, base: &Records, split: &AutoSplit) -> Result<(), String> {
         let next = base.cluster.as_ref().map_or(0, |cluster| cluster.next_shard_id);
         let numbers = (0..100).rev().map(|number| format!("{number:02}"));
         let keys =
             std::iter::once(format!("{next}")).chain(numbers).chain((0..1000).map(|more| format!("{next}.{more}")));
-        let now_ms = self.observe().now_ms;
+        let keys = middle_slot_key(base, split.shard).into_iter().chain(keys);
+        let now_ms = 5 + self.costs.seconds * 1000;
         let mut begun = keys.filter_map(|at| {
             let request = SplitShardRequest { shard_id: split.shard, at: at.into(), epoch: split.epoch };
             splits::split(base, &request, &split.why, now_ms).ok()
@@ -280,7 +303,10 @@ impl World {
         }
         let group = self.groups.get_mut(&step.shard).ok_or("no group")?;
         match &step.kind {
-            GroupStepKind::AddLearner { replica, .. } => _ = group.learners.insert(*replica),
+            GroupStepKind::AddLearner { replica, .. } => {
+                group.learners.insert(*replica);
+                self.copies_started.insert(step.shard, self.costs.seconds);
+            }
             GroupStepKind::RemoveLearner { replica } => _ = group.learners.remove(replica),
             GroupStepKind::TransferLeader { replica } => {
                 group.leader = *replica;
@@ -347,20 +373,18 @@ impl World {
     }
 
     /// Advances time and polls the nodes once.
-    pub(super) fn pass(&mut self, seconds: u64) {
-        let heard = self.records.nodes.keys().copied().filter(|node| self.is_up(*node)).collect();
-        self.silences.note(&self.records, &heard, Duration::from_secs(seconds));
+    pub(super) fn pass(&mut self, seconds: u64) -> Observed {
         self.costs.pass(seconds, &self.records, &self.groups);
+        self.poll(Duration::from_secs(seconds))
     }
 
     /// Advances time, and returns the balancing steps taken.
     pub(super) fn watch(&mut self, minutes: u64) -> ScriptResult {
         let mut lines = String::new();
-        for look in 1..=minutes * 60 / POLL_INTERVAL_SECONDS {
-            self.pass(POLL_INTERVAL_SECONDS);
-            let minute = look * POLL_INTERVAL_SECONDS / 60;
-            let is_balancing =
-                |line: &&str| line.starts_with("balances") || line.contains(" is split: ") || line.contains(" merges ");
+        for look in 1..=minutes * 60 / WATCH_INTERVAL_SECONDS {
+            self.pass(WATCH_INTERVAL_SECONDS);
+            let minute = look * WATCH_INTERVAL_SECONDS / 60;
+            let is_balancing = |line: &&str| line.contains("balances: ") || line.contains(" is split: ");
             for line in self.settle()?.lines().filter(is_balancing) {
                 let _ = writeln!(lines, "minute {minute}: {line}");
             }
@@ -384,6 +408,13 @@ impl World {
         }
         if !answer.waiting.is_empty() {
             let _ = writeln!(lines, "waits: {}", answer.waiting);
+        }
+        if let Some(progress) = answer.progress {
+            let (replicas, running, leaders) = (progress.replica_moves, progress.running_moves, progress.leader_moves);
+            let _ = writeln!(lines, "remaining: {replicas} replica moves ({running} running), {leaders} leader moves");
+        }
+        for imbalance in answer.imbalances {
+            let _ = writeln!(lines, "imbalance: {}: {}", imbalance.description, imbalance.reason);
         }
         lines
     }
@@ -436,4 +467,21 @@ impl World {
         self.apply(&base, &change)?;
         Ok(String::new())
     }
+}
+
+fn node_of(shard: &Shard, replica: u64) -> u64 {
+    shard.replicas.iter().find(|known| known.replica_id == replica).map_or(0, |known| known.node_id)
+}
+
+/// Returns a key in the middle slot of a hash keyspace's shard.
+fn middle_slot_key(records: &Records, shard: u64) -> Option<String> {
+    let shard = records.shards.get(&shard)?;
+    let keyspace = records.keyspaces.get(&shard.keyspace_id).filter(|keyspace| layout(keyspace) == Layout::Hash)?;
+    let slot = |key: &[u8]| {
+        key.get(4..6)
+            .filter(|_| key.starts_with(&keyspace.keyspace_id.to_be_bytes()))
+            .map(|slot| u16::from_be_bytes([slot[0], slot[1]]))
+    };
+    let middle = slot(&shard.start).unwrap_or(0).midpoint(slot(&shard.end).unwrap_or(1 << 14));
+    (0_u32..).map(|number| number.to_string()).find(|key| Slot::of(key.as_bytes()).get() == middle)
 }

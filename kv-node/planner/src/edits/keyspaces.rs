@@ -268,11 +268,12 @@ struct Plan<'a> {
 impl Plan<'_> {
     fn change(&self, mut cluster: Cluster, mut loads: PlacementCounts) -> Result<(Change, Keyspace), ServiceError> {
         let mut change = Change::default();
-        for range in self.ranges(cluster.default_shards) {
-            let voters = usize::try_from(self.replicas).unwrap_or(usize::MAX);
-            let remedy = "start, undrain or add nodes, or ask for fewer replicas";
-            let too_few = || refused(format!("{voters} replicas need as many active, reachable nodes: {remedy}"));
-            let spread = loads.place(voters).ok_or_else(too_few)?;
+        let ranges = self.ranges(cluster.default_shards);
+        let voters = usize::try_from(self.replicas).unwrap_or(usize::MAX);
+        let remedy = "start, undrain or add nodes, or ask for fewer replicas";
+        let too_few = || refused(format!("{voters} replicas need as many active, reachable nodes: {remedy}"));
+        let placements = loads.place(self.id, ranges.len(), voters).ok_or_else(too_few)?;
+        for (range, spread) in ranges.into_iter().zip(placements) {
             let mut shard = new_shard(cluster.next_shard_id, self.id, &range, &spread);
             if self.is_few_by_choice {
                 (shard.fewer_voters, shard.voters) = (true, self.replicas);

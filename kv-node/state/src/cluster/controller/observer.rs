@@ -11,9 +11,9 @@ use kv_node_base::config::{Config, live};
 use kv_node_base::time::now_ms;
 use kv_node_catalog::{Records, view};
 use kv_node_planner::controller::downtime::DowntimeTracker;
+use kv_node_planner::controller::load::LoadTracker;
 use kv_node_planner::controller::observed::{Observed, SplitRefusal};
 use kv_node_planner::controller::restarts::RestartTracker;
-use kv_node_planner::controller::transfers::Transfers;
 use kv_proto::pb::admin::v1::Shard;
 use tokio::time::Instant;
 
@@ -59,8 +59,7 @@ pub(super) struct Observer {
     restarts: RestartTracker,
     /// The origin of the times in `restarts`.
     created: Instant,
-    /// Tracks the time since a leader last moved.
-    transfers: Transfers,
+    loads: LoadTracker,
     /// Shards whose leader could not be moved, and when.
     stuck: BTreeMap<u64, Instant>,
     /// Shards in which no key halves the data, and when that was found.
@@ -83,7 +82,7 @@ impl Observer {
             downtime: DowntimeTracker::default(),
             restarts: RestartTracker::default(),
             created: now,
-            transfers: Transfers::default(),
+            loads: LoadTracker::default(),
             stuck: BTreeMap::new(),
             unsplittable: BTreeMap::new(),
             split_refusals: BTreeMap::new(),
@@ -95,7 +94,7 @@ impl Observer {
         self.disturbed = Instant::now();
         self.last_poll = Instant::now();
         self.downtime.forget();
-        self.transfers = Transfers::default();
+        self.loads = LoadTracker::default();
     }
 
     /// Abandons the polls in flight, and drops the reports.
@@ -152,7 +151,7 @@ impl Observer {
         observed.silent = self.downtime.note(records, &observed.heard, passed);
         observed.held_off = self.restarts.note(&observed.machines, self.created.elapsed());
         self.add_backoffs(&mut observed);
-        observed.measured = self.transfers.note(&observed.groups, passed);
+        observed.loads = self.loads.note(records, &observed, passed);
         observed
     }
 
