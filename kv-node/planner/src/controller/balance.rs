@@ -27,7 +27,7 @@ use kv_node_catalog::records::Record;
 use kv_proto::pb::admin::v1::{Action, BalanceProgress, BalanceStep, Imbalance, LoadShift, Replica, Shard};
 
 use self::goals::Goal;
-use self::model::{Mobility, Model, Move, MoveKind, Resource};
+use self::model::{Model, Move, MoveKind, NodeIndex, Resource};
 use self::search::{Forecast, Schedule};
 use super::cluster_state::ClusterState;
 use super::copies::{CopySlots, SLOTS};
@@ -102,10 +102,8 @@ impl<'a> ClusterState<'a> {
     /// Returns the moves that have not started yet, and the imbalances that will remain after them.
     pub(super) fn forecast(&'a self) -> (BalanceProgress, Vec<Imbalance>) {
         let mut model = Model::new(self, &[], &BTreeSet::new());
-        // These shards will be movable as soon as their replicas have left the departing nodes.
-        let is_leaving = |shard: &Shard| shard.replicas.iter().any(|replica| self.is_departing(replica.node_id));
-        let is_draining =
-            model.shards.iter().any(|shard| shard.mobility == Mobility::Fixed && is_leaving(shard.record));
+        // The placement after a drain is not known yet.
+        let is_draining = self.records.nodes.keys().any(|node| self.is_departing(*node));
         let Forecast { replica_moves, leader_moves, bytes } = Forecast::of(&mut model);
         let away = self.idle_shards().filter_map(|shard| self.away(shard)).count();
         let leader_moves = leader_moves.saturating_add(u32::try_from(away).unwrap_or(u32::MAX));
@@ -113,8 +111,11 @@ impl<'a> ClusterState<'a> {
         (BalanceProgress { replica_moves, leader_moves, bytes, ..BalanceProgress::default() }, imbalances)
     }
 
-    /// Returns how many copies for balance a node may send, and receive, at a time.
-    fn balancing_slots(&self, node: u64) -> usize {
+    /// Returns how many copies a node may send, and receive, at a time for a goal.
+    fn slots_for(&self, goal: Goal, node: u64) -> usize {
+        if goal == Goal::Zones {
+            return SLOTS;
+        }
         let machine = self.observed.machines.get(&node).filter(|machine| machine.cores > 0);
         let is_saturated = machine.is_some_and(|machine| machine.cores_used >= SATURATION * f64::from(machine.cores));
         // A copy cannot be interrupted, so one slot stays free for a repair.
@@ -131,6 +132,11 @@ impl Schedule for RoundSchedule<'_> {
         false
     }
 
+    fn can_receive(&self, model: &Model<'_>, goal: Goal, node: NodeIndex) -> bool {
+        let node = model[node].record.node_id;
+        self.slots.receiving(node) < model.state.slots_for(goal, node)
+    }
+
     fn allows(&self, model: &Model<'_>, goal: Goal, planned: &Move) -> bool {
         let state = model.state;
         let (shard, to) = (model[planned.shard].record, model[planned.to].record.node_id);
@@ -138,8 +144,7 @@ impl Schedule for RoundSchedule<'_> {
         if planned.kind == MoveKind::Leader {
             return replica_on(shard, to).is_some_and(|replica| state.can_lead(shard, group, replica));
         }
-        let limit = |node: u64| if goal == Goal::Zones { SLOTS } else { state.balancing_slots(node) };
-        self.slots.receiving(to) < limit(to) && self.slots.sending(group.leader_node) < limit(group.leader_node)
+        self.slots.sending(group.leader_node) < state.slots_for(goal, group.leader_node)
     }
 
     fn take(&mut self, model: &Model<'_>, goal: Goal, planned: &Move) {

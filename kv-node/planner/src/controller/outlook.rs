@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use kv_node_catalog::records::{Records, runs};
 use kv_node_catalog::view::is_member;
 use kv_proto::levels::SPLITS;
-use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState, BalanceProgress, GetBalanceResponse, NodeLoad};
+use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState, BalanceProgress, GetBalanceResponse, NodeLoad, Shard};
 
 use super::cluster_state::ClusterState;
 use super::load::SUSTAINED_SECONDS;
 use super::observed::Observed;
 use crate::edits::levels::of_cluster;
+use crate::edits::voters::reduced_voters;
 use crate::placement::weight;
 
 /// The remaining time is estimated from the moves that finished this recently.
@@ -96,9 +97,10 @@ impl ClusterState<'_> {
             .then(|| format!("the load on node {id} has not lasted {SUSTAINED_SECONDS} s yet"))
     }
 
-    /// Adds the running moves and those of drains to the planned ones, and estimates their duration.
+    /// Adds the running moves and those of drains and repairs to the planned ones, and estimates their duration.
     fn progress(&self, mut progress: BalanceProgress, starting: usize) -> Option<BalanceProgress> {
-        let moves = || self.records.actions.values().filter(|action| action.kind() == ActionKind::MoveReplica);
+        let copies = |action: &&Action| matches!(action.kind(), ActionKind::MoveReplica | ActionKind::ChangeVoters);
+        let moves = || self.records.actions.values().filter(copies);
         let running: Vec<&Action> = moves().filter(|action| runs(action)).collect();
         let departing = self.records.shards.values().flat_map(|shard| {
             let is_moving =
@@ -106,7 +108,13 @@ impl ClusterState<'_> {
             let waits = move |node: &u64| self.is_departing(*node) && !is_moving(*node);
             shard.replicas.iter().map(|replica| replica.node_id).filter(waits).map(|_| shard.shard_id)
         });
-        for shard in running.iter().map(|action| action.shard_id).chain(departing) {
+        let needs_copy = |shard: &&Shard| {
+            reduced_voters(self.records, shard).is_none()
+                && !shard.replicas.iter().any(|on| self.is_departing(on.node_id))
+        };
+        let repairs =
+            self.needy_shards().into_iter().map(|(_, shard)| shard).filter(needs_copy).map(|shard| shard.shard_id);
+        for shard in running.iter().map(|action| action.shard_id).chain(departing).chain(repairs) {
             progress.replica_moves += 1;
             progress.bytes = progress.bytes.saturating_add(self.observed.bytes.get(&shard).copied().unwrap_or(0));
         }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_node_catalog::records::{Record, runs};
 use kv_proto::levels::NEWEST;
-use kv_proto::pb::admin::v1::{Action, ActionKind, CreateKeyspaceRequest, KeyspaceKind, Node, Shard};
+use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState, CreateKeyspaceRequest, KeyspaceKind, Node, Shard};
 use kv_proto::timestamp::Timestamp;
 
 use super::copies::SLOTS;
@@ -16,6 +16,7 @@ use super::observed::{Levels, Observed};
 use super::plan::plan;
 use super::step::Step;
 use super::world::{SILENCE_MAX, World};
+use crate::edits::actions::ended;
 use crate::edits::{keyspaces, replica_on, voter_nodes};
 
 pub(super) const DISK_BYTES: u64 = 1 << 40;
@@ -24,6 +25,8 @@ pub(super) struct Simulation {
     pub(super) world: World,
     /// The time between two rounds without steps.
     pub(super) idle_seconds: u64,
+    /// Whether nine in ten moves finish in the round that starts them, which saves a large cluster most of its rounds.
+    pub(super) skips_steps: bool,
     /// The rounds that had steps.
     pub(super) rounds: u64,
     pub(super) replica_moves: u64,
@@ -42,6 +45,7 @@ impl Simulation {
         Self {
             world,
             idle_seconds: 5,
+            skips_steps: false,
             rounds: 0,
             replica_moves: 0,
             leader_moves: 0,
@@ -139,7 +143,35 @@ impl Simulation {
         let lines = self.world.execute(&base, steps);
         assert!(!lines.contains(" => "), "a step failed:\n{lines}");
         self.check_copies();
+        if self.skips_steps {
+            self.finish_new_moves();
+        }
         lines
+    }
+
+    fn finish_new_moves(&mut self) {
+        let World { records, groups, held, costs, .. } = &mut self.world;
+        let is_new = |action: &&mut Action| action.kind() == ActionKind::MoveReplica && action.progress == "queued";
+        for action in records.actions.values_mut().filter(is_new).filter(|action| !action.action_id.is_multiple_of(10))
+        {
+            let shard = records.shards.get_mut(&action.shard_id).unwrap();
+            let group = groups.get_mut(&action.shard_id).unwrap();
+            let replica = shard.replicas.iter_mut().find(|replica| replica.node_id == action.from_node_id).unwrap();
+            let (old, new) = (replica.replica_id, shard.next_replica_id);
+            (replica.replica_id, replica.node_id) = (new, action.to_node_id);
+            (shard.next_replica_id, shard.epoch) = (new + 1, shard.epoch + 1);
+            if shard.preferred_leader_replica_id == old {
+                shard.preferred_leader_replica_id = new;
+            }
+            if group.leader == old {
+                (group.leader, group.leader_node) = (new, action.to_node_id);
+            }
+            group.voters.remove(&old);
+            group.voters.insert(new);
+            group.matched.insert(new, group.last);
+            held.insert((shard.shard_id, new));
+            *action = ended(action, ActionState::Done, "done", costs.seconds * 1000);
+        }
     }
 
     /// Counts a step's moves, and checks that they keep their shards safe.

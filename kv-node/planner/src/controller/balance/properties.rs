@@ -26,7 +26,7 @@ const QUIET_SECONDS: u64 = 3 * MINUTE;
 const REST_WITHIN_SECONDS: u64 = 40 * MINUTE;
 const MOVES_PER_REPLICA_MAX: u64 = 4;
 
-/// A keyspace is created with at most this many shards.
+/// A keyspace is created with at most this many shards. A cluster with more counts as large.
 const KEYSPACE_SHARDS_MAX: u32 = 1000;
 
 struct Trial {
@@ -54,7 +54,7 @@ impl Trial {
         let zones = [0, 2, 3, 3, 3, 5][random.random_range(0..6)];
         let is_uniform = random.random_bool(0.3);
         let mut trial = Self { cluster: Simulation::new(), random, seed, zones, is_uniform };
-        trial.cluster.idle_seconds = 15;
+        (trial.cluster.idle_seconds, trial.cluster.skips_steps) = (15, shards > KEYSPACE_SHARDS_MAX);
         trial.cluster.world.costs.noise = Some(StdRng::seed_from_u64(seed));
         trial.add_nodes(nodes);
         let mut left = shards;
@@ -144,9 +144,17 @@ impl Trial {
         self.converge("more nodes");
         self.shift_load();
         self.converge("shifted load");
+        self.outlast_failure();
+    }
+
+    /// Fails a node for longer than it may be away, and then lets it return.
+    fn outlast_failure(&mut self) {
         let node = self.fail_node();
         self.cluster.run_for(11 * MINUTE);
         self.converge("a failed node");
+        let shards = self.cluster.world.records.shards.values();
+        let has_spare_node = |shard: &&Shard| shard.replicas.len() < self.cluster.world.records.nodes.len();
+        assert!(shards.filter(has_spare_node).all(|shard| !voter_nodes(shard).contains(&node)), "node {node}");
         self.recover(node);
         self.converge("its return");
     }
@@ -325,9 +333,29 @@ fn a_cluster_of_30_nodes_converges() {
 }
 
 #[test]
-#[ignore = "long tier: simulates an hour of the largest cluster"]
-fn a_cluster_of_100_nodes_and_5000_shards_converges() {
+#[ignore = "long tier: plans hundreds of rounds for the largest cluster"]
+fn the_largest_cluster_converges_under_a_shifting_load() {
+    let mut trial = Trial::new(kv_tier::seed(), 100, 5000);
+    for disturbance in ["load", "shifted load"] {
+        trial.shift_load();
+        trial.converge(disturbance);
+    }
+    trial.stay_at_rest(5 * MINUTE);
+}
+
+#[test]
+#[ignore = "long tier: plans hundreds of rounds for the largest cluster"]
+fn the_largest_cluster_converges_after_growth() {
     let mut trial = Trial::new(kv_tier::seed(), 90, 5000);
-    trial.disturb(10);
-    trial.stay_at_rest(15 * MINUTE);
+    trial.shift_load();
+    trial.add_nodes(10);
+    trial.converge("load and more nodes");
+}
+
+#[test]
+#[ignore = "long tier: plans hundreds of rounds for the largest cluster"]
+fn the_largest_cluster_converges_after_a_failure() {
+    let mut trial = Trial::new(kv_tier::seed(), 100, 5000);
+    trial.shift_load();
+    trial.outlast_failure();
 }

@@ -6,7 +6,7 @@
 //!
 //! Not here: judging a move (`goals`), turning moves into catalog changes (`balance`).
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 
 use super::goals::Goal;
 use super::model::{Mobility, Model, Move, MoveKind, NodeIndex, ShardIndex};
@@ -19,7 +19,10 @@ pub(super) trait Schedule {
     /// Whether shards that are in the middle of another change count as movable.
     fn includes_busy_shards(&self) -> bool;
 
-    /// Whether the move can be made now.
+    /// Whether a node can receive another copy for a goal now.
+    fn can_receive(&self, model: &Model<'_>, goal: Goal, node: NodeIndex) -> bool;
+
+    /// Whether the shard's leader can make the move now.
     fn allows(&self, model: &Model<'_>, goal: Goal, planned: &Move) -> bool;
 
     /// Takes a move, before it is applied to the model.
@@ -83,16 +86,19 @@ impl Model<'_> {
         targets.sort_by_cached_key(|node| Reverse((self.rank(goal, *node, 1), *node)));
         let mut blocked_rank = None;
         let mut closed_zones = Vec::new();
+        let zone_effect_max = if goal == Goal::Zones { Ordering::Less } else { Ordering::Equal };
         while let Some(to) = targets.pop() {
             let rank = self.rank(goal, to, 1);
             if goal != Goal::Zones && blocked_rank.is_some_and(|blocked| blocked < rank) {
                 break;
             }
+            let is_open =
+                schedule.has_capacity(kind) && (kind == MoveKind::Leader || schedule.can_receive(self, goal, to));
             // With uneven zones, most pairs of nodes allow no move. Finding that out once per zone is much faster.
-            if closed_zones.contains(&self[to].zone) {
+            if closed_zones.contains(&self[to].zone) || (goal == Goal::Zones && !is_open) {
                 continue;
             }
-            let may_enter = |candidate: &Move| self.zone_effect(candidate.shard, from, to).is_le();
+            let may_enter = |candidate: &Move| self.zone_effect(candidate.shard, from, to) <= zone_effect_max;
             if kind == MoveKind::Replica && !candidates.iter().any(may_enter) {
                 closed_zones.push(self[to].zone);
                 continue;
@@ -102,7 +108,7 @@ impl Model<'_> {
             if moves.peek().is_none() {
                 continue;
             }
-            let allowed = moves.filter(|planned| schedule.has_capacity(kind) && schedule.allows(self, goal, planned));
+            let allowed = moves.take_while(|_| is_open).filter(|planned| schedule.allows(self, goal, planned));
             if let Some(best) = allowed.min_by_key(|planned| self.preference(goal, planned)) {
                 return Found::Move(best);
             }
@@ -144,6 +150,10 @@ impl Schedule for Forecast {
     }
 
     fn includes_busy_shards(&self) -> bool {
+        true
+    }
+
+    fn can_receive(&self, _: &Model<'_>, _: Goal, _: NodeIndex) -> bool {
         true
     }
 
