@@ -107,7 +107,7 @@ class RestlessCluster:
 
         A range keyspace splits at one of `split_keys`, or else at one of its keys.
         """
-        churn = Churn(self, keyspaces, times or choose(2, 10), split_keys)
+        churn = Churn(self, keyspaces, times or choose(1, 10), split_keys)
         try:
             with logs_kept_on_failure(self.nodes), churn.running():
                 yield churn
@@ -137,10 +137,12 @@ class Churn:
         """The keyspaces must exist."""
         self.cluster, self.times, self.split_keys = of, times, split_keys
         self.rng = random.Random(of.rng.random())
-        self.keyspaces = keyspaces
         described = of.keyspaces()
         # An etcd keyspace has exactly one shard.
         self.divisible = [name for name in keyspaces if not described[name]["etcd"]]
+        # Each kind of change takes the keyspaces in turn. A merge takes that of the preceding split.
+        orders = {kind: self.divisible if kind is Change.SPLIT else keyspaces for kind in Change}
+        self.targets = {kind: itertools.cycle(self.rng.sample(names, len(names))) for kind, names in orders.items()}
         self.last_split: int | None = None
         self.refusals = 0
         self.counts = Counter[Change]()
@@ -182,11 +184,11 @@ class Churn:
 
     def cycle(self) -> list[tuple[Change, str]]:
         kinds = [Change.MOVE, Change.RESTART, *[Change.TRANSFER] * TRANSFERS_PER_CYCLE]
-        changes = [(kind, self.rng.choice(self.keyspaces)) for kind in self.rng.sample(kinds, len(kinds))]
+        changes = [(kind, next(self.targets[kind])) for kind in self.rng.sample(kinds, len(kinds))]
         changes += [(kind, CATALOG) for kind in (Change.TRANSFER, Change.MOVE) if self.rng.random() < CATALOG_SHARE]
         if self.divisible:
             # The split comes first, and in the same keyspace, so that the number of shards never falls.
-            keyspace = self.rng.choice(self.divisible)
+            keyspace = next(self.targets[Change.SPLIT])
             positions = sorted(self.rng.sample(range(len(changes) + 2), 2))
             for position, kind in zip(positions, (Change.SPLIT, Change.MERGE), strict=True):
                 changes.insert(position, (kind, keyspace))

@@ -20,7 +20,7 @@ CLASSES: list[type[unittest.TestCase]] = [
     *(test_counters.Counters, test_counters.BoundedAdds, test_transactions.Transactions),
     *(test_watches.Watches, test_consumers.Consumers, test_locks.Leases, test_locks.Locks, test_locks.Elections),
 ]
-GATE_ROUND_TESTS = 5
+GATE_ROUND_TESTS = 2
 SPLITS_SHARDS = "it splits shards itself, which the cluster may refuse while a node is down"
 KILLS_NODES = "it kills nodes itself"
 EXCLUDED = {

@@ -70,9 +70,9 @@ class Completeness(unittest.TestCase):
             self.cluster.control("shard", "check", str(shard["shard"]))
 
     def repeat(self, checks: Checks, spaces: list[grpc_cases.Keyspace]) -> None:
-        """The cycles of changes take the keyspaces in turn, so each has at least one."""
+        """Each kind of change takes the keyspaces in turn. The gate has time for all of them only with transfers."""
         names = [*(space.name for space in spaces), "redis0", "store"]
-        times = len(names) * choose(1, 5)
+        times = choose(2, 5 * len(names))
         self.cluster.repeat(partial(run_all, checks), *names, times=times, split_keys=SPLIT_KEYS)
 
     def test_the_tables_have_no_entry_without_a_case(self) -> None:

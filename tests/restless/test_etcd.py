@@ -20,7 +20,7 @@ from transcript import Transcript, load_recordings
 # The gate draws this many scenarios.
 SCENARIOS = choose(CONCURRENT_SCENARIOS, len(RECORDED))
 # How often each change is made to each group of scenarios, and about how long that takes.
-TIMES = choose(2, 4)
+TIMES = choose(1, 4)
 PACED_SECONDS = 4 * TIMES
 
 

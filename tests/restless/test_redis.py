@@ -1,6 +1,5 @@
 """The Redis comparison and the applications of tests/redis, on both ports of a restless cluster."""
 
-import itertools
 import random
 import unittest
 from collections.abc import Callable, Sequence
@@ -17,6 +16,7 @@ from test_comparison import KEPT_SEEDS
 from tiers import choose, seed
 
 DATABASE = "redis0"
+GATE_ROUND_TABLES = 3
 # Cluster clients send these to every primary. So the first three cover one node's slots, and the last always succeeds.
 BROADCAST_COMMANDS = {b"KEYS", b"SCAN", b"DBSIZE", b"FUNCTION DELETE"}
 cluster: RestlessCluster
@@ -89,20 +89,19 @@ class Redirected(Connection):
 
 @needs_redis
 class Comparison(unittest.TestCase):
-    """Each round sends one sequence of every table."""
+    """Each round sends one sequence of every table, or in the gate of a few."""
 
     def compare(self, connect_to_kv: Callable[[Address], Connection]) -> None:
         addresses = [self.enterContext(redis_server()), (cluster.gateway.host, redis_port())]
         served = {name: table for name, table in tables().items() if REDIS_7 in table.servers}
-        seeds = itertools.cycle(random.Random(seed()).sample(KEPT_SEEDS, len(KEPT_SEEDS)))
+        rng = random.Random(f"{seed()} {self.id()}")
 
-        def compare_all() -> None:
-            drawn = [next(seeds)]
-            for name, table in served.items():
-                if first := next(differences(table, addresses, drawn, connect_to_kv), None):
+        def compare_round() -> None:
+            for name in rng.sample(sorted(served), choose(GATE_ROUND_TABLES, len(served))):
+                if first := next(differences(served[name], addresses, [rng.choice(KEPT_SEEDS)], connect_to_kv), None):
                     self.fail(f"{name}, {first}")
 
-        cluster.repeat(compare_all, DATABASE)
+        cluster.repeat(compare_round, DATABASE)
 
     def test_no_reply_of_the_ordinary_port_differs(self) -> None:
         self.compare(choose(Unpipelined, Connection))

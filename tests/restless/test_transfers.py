@@ -13,9 +13,8 @@ from ports import ETCD_PORTS, etcd_port, grpc_port
 from relay import Relay
 from restless_cluster import RestlessCluster, restless_cluster
 from servers import ETCD_KEYSPACES, Cluster
-from tiers import choose, long_tier, seed
+from tiers import long_tier, seed
 
-TIMES = choose(1, 10)
 restless: RestlessCluster
 gateway: Cluster
 
@@ -62,7 +61,7 @@ class RoundTrip(unittest.TestCase):
                 restless.control("-k", "copy", "import", file)
                 self.assert_copied("copy")
 
-        restless.repeat(copy, self.source.keyspace, "copy", times=TIMES)
+        restless.repeat(copy, self.source.keyspace, "copy")
 
     def test_full_and_incremental_backups_restore_all_keys(self) -> None:
         name, numbers = self.source.keyspace, itertools.count()
@@ -80,7 +79,7 @@ class RoundTrip(unittest.TestCase):
             with restless.paused():
                 gateway.delete("created")
 
-        restless.repeat(copy, name, "copy", times=TIMES)
+        restless.repeat(copy, name, "copy")
 
 
 @long_tier("twenty kinds of import, each through all changes")
