@@ -31,6 +31,7 @@ pub struct Load {
     pub leaders: u64,
     /// The node's capacity relative to other nodes.
     pub weight: u32,
+    zone: u64,
 }
 
 /// The counts of every node that accepts replicas, including empty nodes.
@@ -88,6 +89,16 @@ pub fn excess_share(count: u64, quota: u64, weight: u32) -> u64 {
     if count > quota { share(count, weight) } else { 0 }
 }
 
+fn excess_with_one_more(count: u64, total: u64, node: &Load, weights: u64) -> u64 {
+    excess_share(count + 1, quota(total, node.weight, weights), node.weight)
+}
+
+impl KeyspaceCounts {
+    fn of(&self, node: u64) -> Load {
+        self.nodes.get(&node).copied().unwrap_or_default()
+    }
+}
+
 impl Load {
     /// Returns the replica count plus `more`, scaled by weight for comparison with other nodes.
     #[must_use]
@@ -107,8 +118,10 @@ impl PlacementCounts {
     #[must_use]
     pub fn of(records: &Records) -> Self {
         let active = records.nodes.values().filter(|node| node.state() == NodeState::Active);
-        let nodes = active.map(|node| (node.node_id, Load { weight: weight(node), ..Load::default() })).collect();
-        let mut counts = Self { nodes, zones: Zones::of(records), ..Self::default() };
+        let zones = Zones::of(records);
+        let load = |node: &Node| Load { weight: weight(node), zone: zones.id(node.node_id), ..Load::default() };
+        let nodes = active.map(|node| (node.node_id, load(node))).collect();
+        let mut counts = Self { nodes, zones, ..Self::default() };
         for shard in records.shards.values() {
             let keyspace = counts.keyspaces.entry(shard.keyspace_id).or_default();
             keyspace.replicas += shard.replicas.len() as u64;
@@ -155,30 +168,32 @@ impl PlacementCounts {
     /// with the fewest of them. Returns `None` if no node qualifies, or if the best one is temporarily unavailable.
     #[must_use]
     pub fn least_for(&self, keyspace: u32, beside: &BTreeSet<u64>, excluded: &BTreeSet<u64>) -> Option<u64> {
-        let free = self.nodes.iter().filter(|(node, _)| !beside.contains(node) && !excluded.contains(node));
         let zones: Vec<u64> = beside.iter().map(|node| self.zones.id(*node)).collect();
-        let weights = self.weights();
-        let rank = |node: &u64, load: &Load| {
-            let zone = self.zones.id(*node);
-            let crowd = zones.iter().filter(|other| **other == zone).count();
-            let [excess, _] = self.excess(keyspace, *node, load.weight, weights);
+        let crowd = |load: &Load| zones.iter().filter(|zone| **zone == load.zone).count();
+        let (all, weights) = (self.keyspaces.get(&keyspace), self.weights());
+        let mut best: Option<(usize, bool, [u64; 4], u64)> = None;
+        for (node, load) in &self.nodes {
+            let crowd = crowd(load);
+            if best.is_some_and(|(fewest, ..)| fewest < crowd) || beside.contains(node) || excluded.contains(node) {
+                continue;
+            }
+            let excess = all.map_or(0, |all| excess_with_one_more(all.of(*node).replicas, all.replicas, load, weights));
             let shared: u64 = beside.iter().filter_map(|other| self.shared.get(&(*node, *other))).sum();
-            (crowd, self.away.contains(node), excess, load.replicas_with(1), load.leaders_with(1), shared, *node)
-        };
-        let best = free.min_by_key(|(node, load)| rank(node, load)).map(|(node, _)| *node);
-        best.filter(|node| !self.away.contains(node))
+            let shares = [excess, load.replicas_with(1), load.leaders_with(1), shared];
+            let rank = (crowd, self.away.contains(node), shares, *node);
+            best = Some(best.map_or(rank, |best| rank.min(best)));
+        }
+        best.filter(|(_, is_away, ..)| !is_away).map(|(.., node)| node)
+    }
+
+    /// Returns any node that could take another replica of such a shard, which is much faster than choosing the best.
+    #[must_use]
+    pub fn any_free(&self, beside: &BTreeSet<u64>, excluded: &BTreeSet<u64>) -> Option<u64> {
+        self.nodes.keys().copied().find(|node| [beside, excluded, &self.away].iter().all(|set| !set.contains(node)))
     }
 
     fn weights(&self) -> u64 {
         self.nodes.values().map(|load| u64::from(load.weight)).sum()
-    }
-
-    /// Returns the [`excess_share`] of one more replica, and of one more leader, of a keyspace on a node.
-    fn excess(&self, keyspace: u32, node: u64, weight: u32, weights: u64) -> [u64; 2] {
-        let Some(all) = self.keyspaces.get(&keyspace) else { return [0; 2] };
-        let held = all.nodes.get(&node).copied().unwrap_or_default();
-        [(held.replicas, all.replicas), (held.leaders, all.leaders)]
-            .map(|(count, total)| excess_share(count + 1, quota(total, weight, weights), weight))
     }
 
     /// Counts one more replica of a keyspace on a node.
@@ -215,8 +230,8 @@ impl PlacementCounts {
         let weights = self.weights();
         let leaders = |node: u64| {
             let load = self.get(node)?;
-            let [_, excess] = self.excess(keyspace, node, load.weight, weights);
-            Some((excess, load.leaders_with(1)))
+            let all = self.keyspaces.get(&keyspace)?;
+            Some((excess_with_one_more(all.of(node).leaders, all.leaders, load, weights), load.leaders_with(1)))
         };
         let leader = *chosen.iter().min_by_key(|node| (self.silent.contains(node), leaders(**node), **node))?;
         for node in &chosen {

@@ -8,10 +8,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kv_node_catalog::records::{Record, Records};
+use kv_node_catalog::Change;
+use kv_node_catalog::records::{Record, RecordKey, Records};
 use kv_node_planner::controller::observed::{CpuLoad, Group, Loads, Machine, Observed, ShardLoad};
 use kv_node_planner::controller::outlook::outlook;
 use kv_node_planner::controller::plan::plan;
+use kv_node_planner::controller::step::Step;
 use kv_node_planner::placement::PlacementCounts;
 use kv_proto::levels::NEWEST;
 use kv_proto::pb::admin::v1::{Cluster, Keyspace, KeyspaceState, Node, NodeState, Replica, ReplicaRole, Shard};
@@ -21,6 +23,7 @@ const NODES: u64 = 100;
 const KEYSPACES: u32 = 20;
 const SHARDS_PER_KEYSPACE: usize = 250;
 const ROUND_MAX: Duration = Duration::from_millis(100);
+const ROUNDS: usize = 4;
 const REPETITIONS: usize = 5;
 
 /// Half of the nodes are in one zone, so that most pairs of nodes differ in load but allow no move.
@@ -97,16 +100,18 @@ fn observed(records: &Records, is_alive: impl Fn(u64) -> bool) -> Observed {
     Observed { loads: Arc::new(loads), ..observed }
 }
 
-/// Returns the median duration of a call.
-fn median<T>(call: impl Fn() -> T) -> Duration {
+fn starts_actions(change: &Change) -> bool {
+    change.writes().any(|(key, _)| key == RecordKey::Cluster)
+}
+
+/// Returns the shortest duration of a call, which other processes have disturbed least.
+fn fastest<T>(call: impl Fn() -> T) -> Duration {
     let measure = |_| {
         let start = Instant::now();
         std::hint::black_box(call());
         start.elapsed()
     };
-    let mut durations: Vec<Duration> = (0..REPETITIONS).map(measure).collect();
-    durations.sort();
-    durations.swap_remove(REPETITIONS / 2)
+    (0..REPETITIONS).map(measure).min().unwrap()
 }
 
 #[test]
@@ -122,13 +127,23 @@ fn a_round_for_100_nodes_and_5000_shards_is_planned_within_100_ms() {
     ];
     let mut slowest = Duration::ZERO;
     for (name, holds, is_alive) in states {
-        let records = records(holds);
+        let mut records = records(holds);
         let observed = observed(&records, is_alive);
         assert!(!plan(&records, &observed).is_empty(), "{name}");
-        let round = median(|| plan(&records, &observed));
         let start = Instant::now();
         let moves = outlook(&records, Some(&observed)).progress.unwrap_or_default().replica_moves;
-        println!("{name}: a round {round:.0?}; the report, which forecasts {moves} moves, {:.0?}", start.elapsed());
+        let report = start.elapsed();
+        // Later rounds find fewer free slots, and search longer.
+        let mut round = Duration::ZERO;
+        for _ in 0..ROUNDS {
+            round = round.max(fastest(|| plan(&records, &observed)));
+            for step in plan(&records, &observed) {
+                if let Step::Catalog { change, .. } = step {
+                    records = if starts_actions(&change) { change.applied_to(&records, Timestamp(1)) } else { records };
+                }
+            }
+        }
+        println!("{name}: the slowest round {round:.0?}; the report, which forecasts {moves} moves, {report:.0?}");
         slowest = slowest.max(round);
     }
     assert!(slowest < kv_tier::limit(ROUND_MAX), "{slowest:?}");

@@ -55,7 +55,11 @@ impl<'a> ClusterState<'a> {
     pub(super) fn spread_over_zones(&'a self, starts: &mut Starts) {
         let is_crowded = |shard: &Shard| {
             let zone = |replica: &Replica| self.zones.id(replica.node_id);
-            shard.replicas.iter().map(zone).collect::<BTreeSet<u64>>().len() < shard.replicas.len()
+            let replicas = &shard.replicas;
+            replicas
+                .iter()
+                .enumerate()
+                .any(|(count, one)| replicas.iter().take(count).any(|other| zone(other) == zone(one)))
         };
         if self.records.shards.values().any(is_crowded) {
             let mut model = Model::new(self, &starts.actions, &starts.claimed);

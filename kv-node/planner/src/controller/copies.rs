@@ -60,9 +60,9 @@ pub(super) struct CopySlots {
 
 impl CopySlots {
     /// Returns the nodes that can receive no further copy.
-    pub(super) fn busy_receivers(&self) -> BTreeSet<u64> {
+    pub(super) fn busy_receivers(&self) -> impl Iterator<Item = u64> {
         let busy = self.receiving.iter().filter(|(_, copies)| **copies >= SLOTS);
-        busy.map(|(node, _)| *node).collect()
+        busy.map(|(node, _)| *node)
     }
 
     pub(super) fn sending(&self, node: u64) -> usize {

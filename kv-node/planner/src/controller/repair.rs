@@ -17,7 +17,7 @@ use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{Action, NodeState, Replica, ReplicaRole, Shard};
 
 use super::cluster_state::ClusterState;
-use super::copies::{CopySlots, Urgency};
+use super::copies::{CopySlots, SLOTS, Urgency};
 use super::starts::Starts;
 use crate::edits::actions::{Caller, movement, removal, voters};
 use crate::edits::nodes::{has_voter_elsewhere, spare_learner};
@@ -29,12 +29,14 @@ use crate::zones::others;
 struct Targets {
     counts: PlacementCounts,
     slots: CopySlots,
+    /// Whether any target will do, because the caller only asks whether a repair is possible.
+    is_probe: bool,
 }
 
 impl<'a> ClusterState<'a> {
     /// Returns the shards that need a repair, a drain or fewer voters, most urgent first.
     pub(super) fn needy_shards(&self) -> Vec<(Urgency, &'a Shard)> {
-        let (gone, targets) = (self.gone(), self.targets(&[]));
+        let (gone, targets) = (self.gone(), Targets { is_probe: true, ..self.targets(&[]) });
         let needy = self.idle_shards().filter(|shard| self.repair(shard, &gone, &targets, 0).is_some());
         let mut needy: Vec<(Urgency, &Shard)> = needy.map(|shard| (self.urgency(shard), shard)).collect();
         // Every action needs the catalog. Then the longest copies start first, so that none runs alone at the end.
@@ -76,7 +78,7 @@ impl<'a> ClusterState<'a> {
                 count_new_replicas(&mut counts, shard, action);
             }
         }
-        Targets { counts, slots: CopySlots::default() }
+        Targets { counts, slots: CopySlots::default(), is_probe: false }
     }
 
     /// Returns the repair action that a shard needs, if any.
@@ -111,11 +113,11 @@ impl<'a> ClusterState<'a> {
             return self.replace(shard, wrong, targets, action_id, &caller).map(|action| Action { reason, ..action });
         }
         let wanted = self.voters_wanted(shard);
-        let mut nodes = voter_nodes(shard);
-        let had = nodes.len();
+        let had = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter).count();
         if had >= wanted {
             return None;
         }
+        let mut nodes = voter_nodes(shard);
         while nodes.len() < wanted {
             // Prefer an existing learner, which already has the data.
             let is_new = |node: &u64| !nodes.contains(node) && self.is_in_service(*node);
@@ -154,12 +156,16 @@ impl<'a> ClusterState<'a> {
         mut excluded: BTreeSet<u64>,
         targets: &Targets,
     ) -> Option<u64> {
+        // Without a slot at the shard's leader, no copy starts now.
+        let sender = self.observed.groups.get(&shard.shard_id).map_or(0, |group| group.leader_node);
+        if targets.is_probe || targets.slots.sending(sender) >= SLOTS {
+            return targets.counts.any_free(beside, &excluded);
+        }
         let best = targets.counts.least_for(shard.keyspace_id, beside, &excluded)?;
-        let busy = targets.slots.busy_receivers();
-        if !busy.contains(&best) || self.urgency(shard) == Urgency::Routine {
+        if targets.slots.receiving(best) < SLOTS || self.urgency(shard) == Urgency::Routine {
             return Some(best);
         }
-        excluded.extend(busy.into_iter().chain(self.without_room_for(shard)));
+        excluded.extend(targets.slots.busy_receivers().chain(self.without_room_for(shard)));
         let is_as_good = |node: &u64| self.zones.crowd(*node, beside) <= self.zones.crowd(best, beside);
         Some(targets.counts.least_for(shard.keyspace_id, beside, &excluded).filter(is_as_good).unwrap_or(best))
     }

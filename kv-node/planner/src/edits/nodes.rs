@@ -230,7 +230,7 @@ pub fn drain(
     let targets = PlacementCounts::of(&after);
     let mut cluster = cluster(records)?;
     for shard in records.shards.values().filter(|shard| replica_on(shard, node_id).is_some()) {
-        let has_target = targets.least_for(shard.keyspace_id, &others(shard, node_id), &BTreeSet::new()).is_some();
+        let has_target = targets.any_free(&others(shard, node_id), &BTreeSet::new()).is_some();
         let is_surplus = voter_nodes(shard).contains(&node_id)
             && reduced_voters(&after, shard).is_some_and(|voters| voters <= active_nodes(&after));
         if has_target || is_surplus || spare_learner(records, shard, node_id).is_some() {

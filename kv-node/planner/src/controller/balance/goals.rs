@@ -12,7 +12,6 @@
 
 use std::cmp::Ordering;
 
-use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::limits::REPLICAS_ROOM;
 
 use super::model::{Model, ModelNode, Move, MoveKind, NodeIndex, Resource, ShardIndex};
@@ -122,11 +121,20 @@ impl Model<'_> {
         }
     }
 
-    /// Whether moving a shard's replica or leadership off a node, to any other, could improve a goal.
+    /// Returns the shards with a voter on a node that a goal is about.
+    pub(super) fn shards_for(&self, goal: Goal, node: NodeIndex) -> &[ShardIndex] {
+        let shards = self[node].shards.as_slice();
+        let Goal::Keyspace(_, keyspace) = goal else { return shards };
+        let [start, end] =
+            [keyspace, keyspace + 1].map(|next| shards.partition_point(|shard| self[*shard].keyspace < next));
+        shards.get(start..end).unwrap_or_default()
+    }
+
+    /// Whether moving such a shard's replica or leadership off a node, to any other, could improve a goal.
     pub(super) fn is_candidate(&self, goal: Goal, kind: MoveKind, index: ShardIndex, from: NodeIndex) -> bool {
         let shard = &self[index];
         let leads = shard.leader == from;
-        if (kind == MoveKind::Leader && !leads) || (shard.record.shard_id == SYSTEM_SHARD.0 && goal != Goal::Zones) {
+        if (kind == MoveKind::Leader && !leads) || (shard.is_catalog && goal != Goal::Zones) {
             return false;
         }
         match goal {
@@ -136,8 +144,7 @@ impl Model<'_> {
             Goal::Load(resource) => {
                 self.cost(kind, index, from).of(resource) >= SIGNIFICANT_COST * average_cost(&self[from], resource)
             }
-            Goal::Keyspace(_, keyspace) => shard.keyspace == keyspace,
-            Goal::Total(_) => true,
+            Goal::Keyspace(..) | Goal::Total(_) => true,
         }
     }
 

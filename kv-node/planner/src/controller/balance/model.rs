@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
 
 use kv_node_catalog::records::runs;
+use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::levels::SPLITS;
 use kv_proto::pb::admin::v1::{Action, ActionKind, Node, NodeState, ReplicaRole, Shard};
 
@@ -127,7 +128,7 @@ pub(super) struct ModelNode<'a> {
     pub(super) counts: Counts,
     /// By [`ModelShard::keyspace`].
     pub(super) keyspaces: Vec<KeyspacePart>,
-    /// The shards that have a voter here.
+    /// The shards that have a voter here, in ascending order.
     pub(super) shards: Vec<ShardIndex>,
 }
 
@@ -166,6 +167,7 @@ pub(super) struct ModelShard<'a> {
     /// Learners count, but stay where an operator has placed them.
     pub(super) learners: Vec<NodeIndex>,
     pub(super) leader: NodeIndex,
+    pub(super) is_catalog: bool,
     pub(super) has_leader_zones: bool,
     pub(super) bytes: u64,
     follower_cost: Amounts,
@@ -179,6 +181,7 @@ pub(super) struct Model<'a> {
     pub(super) state: &'a ClusterState<'a>,
     /// In order of node id.
     pub(super) nodes: Vec<ModelNode<'a>>,
+    /// In order of keyspace.
     pub(super) shards: Vec<ModelShard<'a>>,
     /// The mean utilization of the available nodes.
     pub(super) mean: Amounts,
@@ -195,7 +198,9 @@ impl<'a> Model<'a> {
         let actions = records.actions.values().filter(|action| runs(action)).chain(started);
         let actions: BTreeMap<u64, &Action> = actions.map(|action| (action.shard_id, action)).collect();
         let keyspaces: BTreeMap<u32, usize> = records.keyspaces.keys().copied().zip(0..).collect();
-        for shard in records.shards.values().filter(|shard| !state.is_being_deleted(shard)) {
+        let mut shards: Vec<&Shard> = records.shards.values().filter(|shard| !state.is_being_deleted(shard)).collect();
+        shards.sort_by_key(|shard| shard.keyspace_id);
+        for shard in shards {
             let keyspace = keyspaces.get(&shard.keyspace_id).copied().unwrap_or(0);
             let action = actions.get(&shard.shard_id).copied();
             let Some(mut modelled) = model.shard(shard, keyspace, action, by_load) else { continue };
@@ -261,6 +266,7 @@ impl<'a> Model<'a> {
             leader: leader.or(voters.first().copied())?,
             voters,
             learners,
+            is_catalog: record.shard_id == SYSTEM_SHARD.0,
             has_leader_zones: keyspace_record.is_some_and(|keyspace| !keyspace.leader_zones.is_empty()),
             bytes,
             follower_cost: Amounts::new(if by_load { bytes } else { 0 }, load.follower),
@@ -351,7 +357,8 @@ impl<'a> Model<'a> {
             self[from].count(MoveKind::Replica, keyspace, -1);
             self[from].shards.retain(|shard| *shard != index);
             self[to].count(MoveKind::Replica, keyspace, 1);
-            self[to].shards.push(index);
+            let position = self[to].shards.partition_point(|shard| *shard < index);
+            self[to].shards.insert(position, index);
             self[to].room = self[to].room.saturating_sub(bytes);
         }
     }

@@ -76,7 +76,7 @@ impl Model<'_> {
             Mobility::Fixed => false,
         };
         let mut targets = self.targets(goal, from);
-        let shards = self[from].shards.iter().copied().take_while(|_| !targets.is_empty());
+        let shards = self.shards_for(goal, from).iter().copied().take_while(|_| !targets.is_empty());
         let shards = shards.filter(|shard| is_movable(*shard) && self.is_candidate(goal, kind, *shard, from));
         let candidates: Vec<Move> =
             shards.map(|shard| Move { kind, shard, from, to: from, cost: self.cost(kind, shard, from) }).collect();
@@ -112,7 +112,10 @@ impl Model<'_> {
             if let Some(best) = allowed.min_by_key(|planned| self.preference(goal, planned)) {
                 return Found::Move(best);
             }
-            blocked_rank = Some(rank);
+            // A follower that cannot lead now may lag for good, so a leader waits only for its turn.
+            if kind == MoveKind::Replica || !is_open {
+                blocked_rank = Some(rank);
+            }
         }
         if blocked_rank.is_some() { Found::Wait } else { Found::Nothing }
     }
