@@ -3,6 +3,8 @@
 //!
 //! Not here: the script commands (`scripts`).
 
+mod output;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fmt::Write as _;
@@ -15,7 +17,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::keys::Layout;
 use kv_proto::levels::FIRST;
 use kv_proto::pb::access::v1::SecurityMode;
-use kv_proto::pb::admin::v1::{Action, Node, NodeState, ReplicaRole, Shard, SplitShardRequest, UnfitCause};
+use kv_proto::pb::admin::v1::{Node, NodeState, Shard, SplitShardRequest, UnfitCause};
 use kv_proto::pb::raft::v1::ReplicaStepResponse;
 use kv_proto::slot::Slot;
 use kv_proto::timestamp::Timestamp;
@@ -26,13 +28,12 @@ use super::downtime::DowntimeTracker;
 use super::load::LoadTracker;
 use super::merge::{MergeBoundary, follow};
 use super::observed::{Group, Levels, Observed, Reconciled, SplitRefusal};
-use super::outlook::outlook;
 use super::plan::plan;
 use super::restarts::RestartTracker;
 use super::step::{
     AutoSplit, GroupCheck, GroupCondition, GroupStep, GroupStepKind, Merge, MergeKind, MergeParticipant, Step,
 };
-use crate::edits::{bootstrap, levels, nodes, splits};
+use crate::edits::{bootstrap, levels, splits};
 
 const LAST_INDEX: u64 = 1000;
 pub(super) const POLL_INTERVAL_SECONDS: u64 = 10;
@@ -347,31 +348,6 @@ impl World {
         Err(format!("does not settle:\n{lines}").into())
     }
 
-    pub(super) fn show(&self) -> String {
-        let mut lines = String::new();
-        for node in self.records.nodes.values() {
-            let _ = writeln!(lines, "node {} {}", node.node_id, nodes::state_name(node));
-        }
-        for shard in self.records.shards.values() {
-            let _ = writeln!(lines, "{}", self.shard(shard));
-        }
-        lines
-    }
-
-    pub(super) fn shard(&self, shard: &Shard) -> String {
-        let role = |role: ReplicaRole| if role == ReplicaRole::Voter { "" } else { "learner " };
-        let replicas = shard
-            .replicas
-            .iter()
-            .map(|replica| format!("{}{}@{}", role(replica.role()), replica.replica_id, replica.node_id));
-        let replicas: Vec<String> = replicas.collect();
-        let leader = self.groups.get(&shard.shard_id).map_or(0, |group| group.leader);
-        let id = shard.shard_id;
-        let epoch = shard.epoch;
-        let preferred = shard.preferred_leader_replica_id;
-        format!("shard {id} epoch {epoch}: {} leader {leader} preferred {preferred}", replicas.join(" "))
-    }
-
     /// Advances time and polls the nodes once.
     pub(super) fn pass(&mut self, seconds: u64) -> Observed {
         self.costs.pass(seconds, &self.records, &self.groups);
@@ -390,48 +366,6 @@ impl World {
             }
         }
         Ok(lines)
-    }
-
-    pub(super) fn outlook(&mut self) -> String {
-        let observed = self.observe();
-        let answer = outlook(&self.records, Some(&observed));
-        let mut lines = String::new();
-        for node in answer.nodes {
-            let id = node.node_id;
-            let used = node.r#use * 100.0;
-            let replicas = node.replicas;
-            let leaders = node.leaders;
-            let _ = writeln!(lines, "node {id}: {used:.0} %, {replicas} replicas, {leaders} leaders");
-        }
-        for step in answer.steps {
-            let _ = writeln!(lines, "{}: {}", step.what, step.why);
-        }
-        if !answer.waiting.is_empty() {
-            let _ = writeln!(lines, "waits: {}", answer.waiting);
-        }
-        if let Some(progress) = answer.progress {
-            let (replicas, running, leaders) = (progress.replica_moves, progress.running_moves, progress.leader_moves);
-            let _ = writeln!(lines, "remaining: {replicas} replica moves ({running} running), {leaders} leader moves");
-        }
-        for imbalance in answer.imbalances {
-            let _ = writeln!(lines, "imbalance: {}: {}", imbalance.description, imbalance.reason);
-        }
-        lines
-    }
-
-    pub(super) fn silences(&self) -> String {
-        let silent = self.records.nodes.values().filter_map(|node| Some((node.node_id, node.silence?)));
-        silent.map(|(node, silence)| format!("node {node} unreachable for {} s\n", silence.counted_ms / 1000)).collect()
-    }
-
-    pub(super) fn actions(&self) -> String {
-        let line = |action: &Action| {
-            let state = action.state().as_str_name().trim_start_matches("ACTION_STATE_").to_lowercase();
-            let reason = if action.reason.is_empty() { String::new() } else { format!("; {}", action.reason) };
-            let Action { action_id, shard_id, percent, progress, .. } = action;
-            format!("action {action_id} shard {shard_id} {state} {percent}%: {progress}{reason}\n")
-        };
-        self.records.actions.values().map(line).collect()
     }
 
     pub(super) fn nodes(&mut self, count: u64) -> ScriptResult {
