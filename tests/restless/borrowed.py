@@ -7,6 +7,10 @@ from collections.abc import Callable, Mapping, Sequence
 from restless_cluster import CATALOG, RestlessCluster
 from tiers import is_long, long_tier_reason
 
+# Reasons to exclude a test.
+KILLS_NODES = "it kills nodes itself"
+CHANGES_CATALOG = "it changes the catalog, which has an unknown outcome if the catalog's leader changes meanwhile"
+
 
 def tests_of(classes: Sequence[type[unittest.TestCase]], excluded: Mapping[str, str]) -> list[unittest.TestCase]:
     """The tests of this tier, except those that `excluded` names with a reason. A new test is thus included."""

@@ -10,7 +10,7 @@ import test_locks
 import test_ranges
 import test_transactions
 import test_watches
-from borrowed import round_of, tests_of
+from borrowed import CHANGES_CATALOG, KILLS_NODES, round_of, tests_of
 from restless_cluster import restless_cluster
 from tiers import choose
 
@@ -21,11 +21,10 @@ CLASSES: list[type[unittest.TestCase]] = [
     *(test_watches.Watches, test_consumers.Consumers, test_locks.Leases, test_locks.Locks, test_locks.Elections),
 ]
 GATE_ROUND_TESTS = 2
-SPLITS_SHARDS = "it splits shards itself, which the cluster may refuse while a node is down"
-KILLS_NODES = "it kills nodes itself"
 EXCLUDED = {
-    "test_routes_that_a_split_has_outdated_lose_no_key": SPLITS_SHARDS,
-    "test_routes_from_before_a_split_or_merge_neither_lose_nor_repeat_a_key": SPLITS_SHARDS,
+    "test_all_keys_are_deleted_only_on_explicit_request": CHANGES_CATALOG,
+    "test_routes_that_a_split_has_outdated_lose_no_key": CHANGES_CATALOG,
+    "test_routes_from_before_a_split_or_merge_neither_lose_nor_repeat_a_key": CHANGES_CATALOG,
     "test_unread_changes_are_delivered_after_all_nodes_restart": KILLS_NODES,
     "test_a_watch_resumes_automatically_after_any_node_is_killed": KILLS_NODES,
 }

@@ -4,13 +4,13 @@ import unittest
 
 import test_data_calls
 import test_rest
-from borrowed import round_of, tests_of
+from borrowed import CHANGES_CATALOG, KILLS_NODES, round_of, tests_of
 from restless_cluster import restless_cluster
 
 KEYSPACES = ("default", "redis1", "redis2")
-KILLS_NODES = "it kills nodes itself"
 EXCLUDED = {
-    "test_responses_equal_the_json_output_of_kvctl": "it compares two lists of shard counts, which change",
+    "test_responses_equal_the_json_output_of_kvctl": CHANGES_CATALOG,
+    "test_reverse_pages_continue_across_shards": CHANGES_CATALOG,
     "test_probes_succeed_when_clients_reach_the_connection_limit": "it concerns one node",
     "test_a_forwarded_request_is_one_request": "a restart loses a node's record of requests",
     "test_a_wait_for_an_election_is_one_slow_request": KILLS_NODES,

@@ -33,10 +33,12 @@ def import_new_data(importer: Importer) -> None:
     """Also exports or reads the target, and compares it with the source."""
     steps: list[str] = []
     scenario = ImportScenario(importer, steps.append)
-    importer.change_source()
     if isinstance(importer, LiveRedis | EtcdMigration) or not importer.can_change():
         with restless.paused():
+            importer.change_source()
             importer.empty_target()
+    else:
+        importer.change_source()
     assert scenario.conclude(scenario.start()), steps[-1]
 
 
