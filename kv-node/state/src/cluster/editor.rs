@@ -23,7 +23,7 @@ use crate::cluster::host::Host;
 use crate::cluster::locator::{LeaderLocator, LeaderSearch};
 use crate::cluster::peers::Peers;
 use crate::errors::{cause, outcome_unknown};
-use crate::router::RoutePlan;
+use crate::router::{RoutePlan, has_quorum};
 
 /// Maximum attempts per edit. More conflicts than this indicate a bug rather than a busy catalog.
 const ATTEMPTS_MAX: usize = 16;
@@ -124,6 +124,10 @@ impl Editor {
                     search = new_search();
                 }
             }
+            // The sender of the edit can try another node, but only once it knows that the edit was not applied.
+            if self.cannot_forward(&view.load()) {
+                return Err(no_leader());
+            }
             if self.is_cut_off(&view.load()) {
                 error = no_leader();
                 if began.elapsed() >= CUT_OFF_WAIT {
@@ -158,6 +162,12 @@ impl Editor {
                 Err(ForwardError::Failed(outcome_unknown(SYSTEM_SHARD)))
             }
         }
+    }
+
+    /// Returns whether this node cannot connect to most voters of shard 1, although it hears them.
+    fn cannot_forward(&self, view: &CatalogView) -> bool {
+        view.shard(SYSTEM_SHARD)
+            .is_some_and(|catalog| !has_quorum(catalog, |voter| !self.locator.is_unreachable(voter)))
     }
 
     /// Returns whether this node hears neither a remote leader nor a majority of shard 1.

@@ -102,6 +102,13 @@ async fn rides_through(cluster: &Cluster, cause: UnfitCause, heal: impl FnOnce()
     .await?;
     await_unfit(cluster, cause).await?;
     await_probe(cluster.node(UNFIT), "/readyz", 503, cause.description()).await?;
+    if cause == UnfitCause::NoOutboundLinks {
+        let mut request = tonic::Request::new(SetBalanceRequest { paused: false });
+        request.set_timeout(HANG_TIMEOUT * 2);
+        let mut admin = admin(cluster, UNFIT).await?;
+        let result = tokio::time::timeout(HANG_TIMEOUT, admin.service().set_balance(request)).await;
+        ensure!(result.context("the node holds an edit that it cannot forward")?.is_err());
+    }
 
     heal()?;
     await_probe(cluster.node(UNFIT), "/readyz?verbose", 200, "[!] fitness: it has recovered").await?;
