@@ -28,6 +28,8 @@ JEDIS = {"jedis", "jedis-pool"}
 SUBSCRIBERS = {*JEDIS, "lettuce-master-replica", "go-redis", "ioredis-detector"}
 CLIENTS = {*SUBSCRIBERS, "lettuce", "ioredis", "redis-py"}
 HANG_TIMEOUT_MS = 2000
+# go-redis loses at least this time when it asks a dead sentinel.
+DIAL_TIMEOUT_MS = 5000
 
 Fault = Callable[[Node], AbstractContextManager[None]]
 
@@ -201,10 +203,10 @@ class Failover(unittest.TestCase):
         self.check(frozen, CLIENTS - {"lettuce"}, HANG_TIMEOUT_MS)
 
 
-@long_tier("compiles a program with go-redis")
+@long_tier("compiles a program with go-redis, and asserts a time")
 @unittest.skipUnless(shutil.which("go"), "Go is not installed")
 class LoyalClient(unittest.TestCase):
-    """With JuiceFS's settings, go-redis asks only its first sentinel, even while that one is down."""
+    """With JuiceFS's settings, go-redis keeps asking its first sentinel long after that one has died."""
 
     def test_go_redis_with_the_settings_of_juicefs_continues_whichever_node_is_killed(self) -> None:
         command = build_go(Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-"))))
@@ -221,6 +223,7 @@ class LoyalClient(unittest.TestCase):
                 await_writes(clients)
             gap_ms = max(later - time for time, later in pairwise(map(int, client.reported("done")[writes - 1 :])))
             print(f"    juicefs {whose} node: gap {gap_ms / 1000:4.1f} s", flush=True)
+            self.assertLess(gap_ms, DIAL_TIMEOUT_MS)
         self.assertEqual(client.reported("error"), [])
 
 

@@ -1,5 +1,5 @@
 //! Failover for Sentinel clients. Every node accepts writes, so nodes need not agree on a primary. Each names a peer,
-//! because some clients never give up their first sentinel, which must therefore outlive their primary. A sentinel cannot
+//! because some clients cling to their first sentinel, which must therefore outlive their primary. A sentinel cannot
 //! know which node a client uses, so it announces the failure of any node, with the primary that it names.
 //!
 //! Invariants:

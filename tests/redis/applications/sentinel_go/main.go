@@ -29,7 +29,7 @@ func main() {
 		ReadTimeout:   timeout,
 	}
 	if name == "juicefs" {
-		// JuiceFS's defaults. The retries outlast the dial timeout, so the client never gives up its first sentinel.
+		// JuiceFS's defaults. The retries outlast the dial timeout, so the client keeps asking a dead sentinel.
 		options.MaxRetries = 10
 		options.MinRetryBackoff = 20 * time.Millisecond
 		options.MaxRetryBackoff = 10 * time.Second
