@@ -2,8 +2,8 @@
 //! disk slows a shard down without costing it its leader.
 //!
 //! Invariants: the estimate is the duration of the last sync, or of the one in progress if that is longer. It thus
-//! rises during a stall, stays while the log is idle, and falls with the next fast sync. An idle log syncs once a second
-//! while probing is on.
+//! rises during a stall, stays while the log is idle, and falls with the next fast sync. An idle log syncs at the probe
+//! interval, but at most once a second.
 //!
 //! Not here: the histogram of sync times (`metrics`); the timeouts (`crate::timing`).
 
@@ -28,7 +28,9 @@ struct Measured {
     began: Option<Instant>,
     /// The durations of the last syncs, oldest first.
     recent: [Duration; RECENT_SYNCS],
-    is_probing: bool,
+    /// When the last recorded sync ended.
+    ended: Option<Instant>,
+    probe_interval: Option<Duration>,
 }
 
 /// The measurements at one instant.
@@ -64,13 +66,13 @@ impl SyncTime {
         SyncSample { in_progress: measured.in_progress(now), estimate: measured.at(now), median: measured.median() }
     }
 
-    /// Sets whether the log syncs while it is idle, to keep the measurements current.
-    pub(crate) fn set_probing(&self, is_probing: bool) {
-        self.0.lock().is_probing = is_probing;
+    /// Sets how long after its last sync an idle log syncs again, to keep the measurements current. `None` means never.
+    pub(crate) fn set_probe_interval(&self, interval: Option<Duration>) {
+        self.0.lock().probe_interval = interval;
     }
 
-    pub(super) fn is_probing(&self) -> bool {
-        self.0.lock().is_probing
+    pub(super) fn is_probe_due(&self) -> bool {
+        self.0.lock().is_probe_due(Instant::now())
     }
 
     /// Starts timing a sync. Only the log writer calls it.
@@ -116,7 +118,13 @@ impl Measured {
         if in_progress >= HANGING_SYNC { in_progress.max(self.median()) } else { self.median() }
     }
 
+    fn is_probe_due(&self, now: Instant) -> bool {
+        let Some(interval) = self.probe_interval else { return false };
+        self.ended.is_none_or(|ended| now.saturating_duration_since(ended) >= interval)
+    }
+
     fn finish(&mut self, now: Instant) {
+        self.ended = Some(now);
         self.last = self.in_progress(now);
         self.began = None;
         self.recent.rotate_left(1);
@@ -146,6 +154,18 @@ mod tests {
         measured.began = Some(start);
         assert_eq!(measured.typical(start + HANGING_SYNC / 2), Duration::from_millis(2));
         assert_eq!(measured.typical(start + HANGING_SYNC), HANGING_SYNC);
+    }
+
+    #[test]
+    fn a_probe_is_due_one_interval_after_the_last_sync() {
+        let (start, interval) = (Instant::now(), Duration::from_secs(8));
+        let mut measured = Measured::default();
+        measured.finish(start);
+        assert!(!measured.is_probe_due(start + interval));
+        measured.probe_interval = Some(interval);
+        assert!(!measured.is_probe_due(start + interval / 2) && measured.is_probe_due(start + interval));
+        measured.finish(start + interval);
+        assert!(!measured.is_probe_due(start + interval));
     }
 
     #[test]

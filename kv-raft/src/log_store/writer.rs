@@ -120,7 +120,7 @@ impl Writer {
                     drop(timed);
                     self.answer_all(changes, &result);
                 }
-                WriterTask::Idle if shared.sync_time.is_probing() => {
+                WriterTask::Idle if shared.sync_time.is_probe_due() => {
                     let _timed = shared.sync_time.begin();
                     self.probe();
                 }
@@ -148,7 +148,7 @@ impl Writer {
                     drop(timed);
                     self.answer_all(changes, &result);
                 }
-                WriterTask::Idle if shared.sync_time.is_probing() => {
+                WriterTask::Idle if shared.sync_time.is_probe_due() => {
                     let _timed = shared.sync_time.begin();
                     disk(Disk::BeforeWrite).await;
                     self.probe();

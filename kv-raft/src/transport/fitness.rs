@@ -22,6 +22,9 @@ pub(super) use self::monitor::Monitor;
 use self::monitor::{PeerSample, Verdict};
 use super::{Inner, Transport};
 
+/// How often a log without writes syncs, so that a node that only serves reads notices a hung disk.
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(8);
+
 /// This node's view of a node's fitness. The default is a fit node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Fitness {
@@ -133,7 +136,9 @@ impl Inner {
         let disk = self.sync_time.get().map(|sync_time| sync_time.sample()).unwrap_or_default();
         let Verdict { report, one_way, wants_probes } = monitor.observe(elapsed, disk, &peers);
         if let Some(sync_time) = self.sync_time.get() {
-            sync_time.set_probing(wants_probes);
+            let interval = if wants_probes { Duration::ZERO } else { IDLE_PROBE_INTERVAL };
+            // A disk is judged only against those of peers.
+            sync_time.set_probe_interval((!peers.is_empty()).then_some(interval));
         }
         *self.fitness.own.lock() = report;
 

@@ -81,7 +81,7 @@ pub(super) struct Verdict {
     pub(super) report: FitnessReport,
     /// The peers with which only one link has worked for [`Timing::one_way_timeout`].
     pub(super) one_way: BTreeSet<NodeId>,
-    /// Whether the log should sync even while it is idle.
+    /// Whether the log should sync every second even while it is idle.
     pub(super) wants_probes: bool,
 }
 
