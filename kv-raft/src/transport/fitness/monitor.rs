@@ -2,13 +2,14 @@
 //!
 //! | cause | condition |
 //! |---|---|
-//! | hung disk | one sync has run for [`Timing::hung_sync`], and ten times as long as those of half of the peers |
+//! | hung disk | one sync has run for [`Timing::hung_sync`], and ten times as long as the peers' usual sync |
 //! | no inbound or outbound links | most peers have been heard on only one of their two links for three one-way timeouts |
-//! | slow disk | for 30 s, the median sync has taken 250 ms, and ten times as long as those of half of the peers |
+//! | slow disk | for 30 s, the median sync has taken 250 ms, and ten times as long as the peers' usual sync |
 //!
 //! Invariants:
 //! - a disk is judged only against those of live peers, so uniformly slow disks are fit. While sync times differ that much,
 //!   idle nodes probe their disks, so no verdict rests on an old measurement;
+//! - three nodes that are slow together are fit, because they may hold the only busy shard;
 //! - a sample counts for at most two heartbeat intervals, so a stalled process does not find itself unfit;
 //! - a node that has recovered is on probation for a minute, and twice as long after each relapse.
 //!
@@ -30,6 +31,9 @@ const SLOW_SYNC: Duration = Duration::from_millis(250);
 
 /// A hung disk stays hung until its sync is no longer this many times slower than those of its peers.
 const STILL_HUNG_FACTOR: u32 = 2;
+
+/// A peer whose sync takes this many times [`Timing::hung_sync`] is hung rather than busy.
+const BUSY_SYNC_FACTOR_MAX: u32 = 4;
 
 /// How long a disk must be slow to be unfit, and fast again to recover.
 const SLOW_PERIOD: Duration = Duration::from_secs(30);
@@ -114,11 +118,14 @@ fn is_outlier(sync_time: Duration, usual: Duration) -> bool {
     sync_time >= SLOW_SYNC && sync_time >= usual * OUTLIER_FACTOR
 }
 
-/// Returns the sync time that half of the live peers achieve, or `None` if there are none.
-fn usual_sync_time(peers: &[PeerSample]) -> Option<Duration> {
+/// Returns the sync time that a disk is compared with, or `None` without live peers. It is that of the second slowest
+/// peer that may be merely busy, because idle peers only sync small probes, and at least the peers' median.
+fn usual_sync_time(peers: &[PeerSample], hung_sync: Duration) -> Option<Duration> {
     let mut times: Vec<_> = peers.iter().filter(|peer| peer.is_heard()).map(|peer| peer.sync_time).collect();
     times.sort_unstable();
-    times.get(times.len().saturating_sub(1) / 2).copied()
+    let median = times.get(times.len().saturating_sub(1) / 2).copied()?;
+    let busy = times.iter().rev().skip(1).copied().find(|time| *time < hung_sync * BUSY_SYNC_FACTOR_MAX);
+    Some(median.max(busy.unwrap_or_default()))
 }
 
 impl Monitor {
@@ -130,7 +137,7 @@ impl Monitor {
     /// Processes a sample that was taken `elapsed` after the previous one.
     pub(super) fn observe(&mut self, elapsed: Duration, disk: SyncSample, peers: &[PeerSample]) -> Verdict {
         let observed = elapsed.min(self.timing.heartbeat * 2);
-        let usual = usual_sync_time(peers);
+        let usual = usual_sync_time(peers, self.timing.hung_sync());
         let is_hung = self.is_hung(observed, disk, usual);
         let is_slow = self.is_slow(observed, usual.is_some_and(|usual| is_outlier(disk.median, usual)));
         self.follow_links(observed, peers);

@@ -210,3 +210,31 @@ fn probation_doubles_with_each_relapse_after_it_up_to_a_limit() {
     let fit_seconds = [0, 50, 50, 60, 120, 240, 480, 960, 960 + 1800];
     assert_eq!(fit_seconds.map(probation_after), [60, 60, 60, 120, 240, 480, 960, 960, 60]);
 }
+
+#[test]
+fn the_busy_replicas_of_one_shard_are_not_compared_with_idle_nodes() {
+    let mut node = Node::running(4);
+    for peer in &mut node.peers[..2] {
+        peer.sync_time = seconds(2.0);
+    }
+    node.set_sync_time(seconds(2.0));
+    assert_eq!(node.run(60.0), None);
+    node.hangs = true;
+    assert_eq!((node.run(19.0), node.run(2.0)), (None, Some(UnfitCause::HungDisk)));
+}
+
+#[test]
+fn a_minority_of_disks_that_hang_together_is_detected() {
+    let samples_until_hung = |peers, hung_peers: usize| {
+        let mut node = Node::running(peers);
+        node.hangs = true;
+        (1..=600).find(|_| {
+            let hang = node.disk.in_progress + TICK;
+            for peer in &mut node.peers[..hung_peers] {
+                peer.sync_time = hang;
+            }
+            node.sample_after(TICK) == Some(UnfitCause::HungDisk)
+        })
+    };
+    assert_eq!([samples_until_hung(4, 1), samples_until_hung(6, 2)], [Some(30), Some(120)]);
+}
