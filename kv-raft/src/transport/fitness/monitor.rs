@@ -11,7 +11,8 @@
 //!   idle nodes probe their disks, so no verdict rests on an old measurement;
 //! - three nodes that are slow together are fit, because they may hold the only busy shard;
 //! - a sample counts for at most two heartbeat intervals, so a stalled process does not find itself unfit;
-//! - a node that has recovered is on probation for a minute, and twice as long after each relapse.
+//! - a node that has recovered is on probation for a minute, and twice as long after each relapse. Losing one link
+//!   with most peers for one one-way timeout counts too, because the node's leaders resign then.
 //!
 //! Not here: taking the samples and publishing the verdict (`fitness`).
 
@@ -95,6 +96,8 @@ struct OneWay {
     /// Falls while the peer is not heard at all, so that a brief stall does not restart it.
     time: Duration,
     lacks_inbound: bool,
+    /// Whether one link has failed while the other kept working. Otherwise the links may only be reconnecting.
+    has_lost_link: bool,
 }
 
 /// One node's failure detector.
@@ -105,10 +108,14 @@ pub(in crate::transport) struct Monitor {
     /// Rises up to [`SLOW_PERIOD`] while the disk is slow, and falls otherwise.
     slowness: Duration,
     one_way: BTreeMap<NodeId, OneWay>,
+    /// The peers with both links at the last sample.
+    two_way: BTreeSet<NodeId>,
     /// Whether this process has ever had links in both directions with a majority of the nodes.
     was_connected: bool,
     cause: Option<UnfitCause>,
-    /// The time since the node became unfit, or fit.
+    /// Whether the node has a cause, or has lost links and will have one if that lasts.
+    has_fault: bool,
+    /// The time since the node became unfit or fit, or since a fault began or ended.
     since_change: Duration,
     /// The probation that follows the latest fault. Zero before the first.
     probation: Duration,
@@ -130,8 +137,19 @@ fn usual_sync_time(peers: &[PeerSample], hung_sync: Duration) -> Option<Duration
 
 impl Monitor {
     pub(in crate::transport) fn new(timing: Timing) -> Self {
-        let (hang, slowness, one_way, since_change, probation) = Default::default();
-        Self { timing, hang, slowness, one_way, was_connected: false, cause: None, since_change, probation }
+        let (hang, slowness, one_way, two_way, since_change, probation) = Default::default();
+        Self {
+            timing,
+            hang,
+            slowness,
+            one_way,
+            two_way,
+            was_connected: false,
+            cause: None,
+            has_fault: false,
+            since_change,
+            probation,
+        }
     }
 
     /// Processes a sample that was taken `elapsed` after the previous one.
@@ -143,7 +161,9 @@ impl Monitor {
         self.follow_links(observed, peers);
         let link_fault = self.link_fault(peers);
         let hung = is_hung.then_some(UnfitCause::HungDisk);
-        self.set_cause(elapsed, hung.or(link_fault).or(is_slow.then_some(UnfitCause::SlowDisk)));
+        let cause = hung.or(link_fault).or(is_slow.then_some(UnfitCause::SlowDisk));
+        let has_fault = cause.is_some() || self.has_lost_most_links(peers);
+        self.set_cause(elapsed, cause, has_fault);
 
         let is_suspect = usual.is_some_and(|usual| is_outlier(disk.estimate.max(disk.median), usual));
         let is_witness = peers.iter().any(|peer| peer.is_heard() && is_outlier(peer.sync_time, disk.estimate));
@@ -181,14 +201,18 @@ impl Monitor {
         let before = std::mem::take(&mut self.one_way);
         for peer in peers.iter().filter(|peer| !(peer.has_inbound && peer.has_outbound)) {
             let mut state = before.get(&peer.node).copied().unwrap_or_default();
+            state.has_lost_link = peer.is_heard() && (state.has_lost_link || self.two_way.contains(&peer.node));
             if !peer.is_heard() {
                 state.time = state.time.saturating_sub(observed);
             } else if !peer.is_congested {
                 let time_max = self.cut_off_timeout(peer) + self.timing.one_way_timeout(peer.round_trip);
-                state = OneWay { time: (state.time + observed).min(time_max), lacks_inbound: !peer.has_inbound };
+                state =
+                    OneWay { time: (state.time + observed).min(time_max), lacks_inbound: !peer.has_inbound, ..state };
             }
             self.one_way.insert(peer.node, state);
         }
+        self.two_way =
+            peers.iter().filter(|peer| peer.has_inbound && peer.has_outbound).map(|peer| peer.node).collect();
     }
 
     fn one_way_time(&self, peer: &PeerSample) -> Duration {
@@ -213,19 +237,29 @@ impl Monitor {
         is_cut_off.then_some(if lacks_inbound { UnfitCause::NoInboundLinks } else { UnfitCause::NoOutboundLinks })
     }
 
-    fn set_cause(&mut self, elapsed: Duration, cause: Option<UnfitCause>) {
+    /// Returns whether one link with most running nodes has been broken for so long that this node's leaders resign.
+    fn has_lost_most_links(&self, peers: &[PeerSample]) -> bool {
+        let is_lost = |peer: &PeerSample| {
+            let timeout = self.timing.one_way_timeout(peer.round_trip);
+            self.one_way.get(&peer.node).is_some_and(|state| state.has_lost_link && state.time >= timeout)
+        };
+        let running = peers.iter().filter(|peer| peer.is_heard()).count() + 1;
+        self.was_connected && peers.iter().filter(|peer| is_lost(peer)).count() * 2 > running
+    }
+
+    fn set_cause(&mut self, elapsed: Duration, cause: Option<UnfitCause>, has_fault: bool) {
         self.since_change += elapsed;
-        if cause.is_some() && self.cause.is_none() {
+        if has_fault && !self.has_fault {
             let is_link_fault = matches!(cause, Some(UnfitCause::NoInboundLinks | UnfitCause::NoOutboundLinks));
             // A node whose address the others are slow to learn has not failed.
             if self.was_connected || !is_link_fault {
                 self.probation = next_probation(self.probation, self.since_change);
             }
         }
-        if cause.is_some() != self.cause.is_some() {
+        if has_fault != self.has_fault || cause.is_some() != self.cause.is_some() {
             self.since_change = Duration::ZERO;
         }
-        self.cause = cause;
+        (self.cause, self.has_fault) = (cause, has_fault);
     }
 
     fn report(&self, disk: SyncSample) -> FitnessReport {

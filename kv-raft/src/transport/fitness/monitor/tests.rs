@@ -238,3 +238,18 @@ fn a_minority_of_disks_that_hang_together_is_detected() {
     };
     assert_eq!([samples_until_hung(4, 1), samples_until_hung(6, 2)], [Some(30), Some(120)]);
 }
+
+#[test]
+fn a_brief_cut_starts_probation_but_links_that_reconnect_do_not() {
+    let probation_ms = |was_partitioned: bool, cut_seconds: f64| {
+        let mut node = Node::running(2);
+        node.set_peers(|peer| (peer.has_inbound, peer.has_outbound) = (false, !was_partitioned));
+        node.run(0.1);
+        node.set_peers(|peer| peer.has_outbound = true);
+        assert_eq!(node.run(cut_seconds), None);
+        node.set_peers(|peer| peer.has_inbound = true);
+        assert_eq!(node.run(0.1), None);
+        node.verdict.report.probation_ms
+    };
+    assert_eq!([probation_ms(false, 2.0), probation_ms(false, 0.5), probation_ms(true, 2.0)], [60_000, 0, 0]);
+}
