@@ -78,6 +78,11 @@ impl SizeCounters {
         }
     }
 
+    /// Returns whether the live keys and values are known to take fewer than `bytes`.
+    pub(crate) fn is_live_below(&self, bytes: u64) -> bool {
+        self.is_complete && self.live_bytes.max(0).cast_unsigned() < bytes
+    }
+
     /// Counts a new version of a user key.
     pub(crate) fn add(&mut self, key: &[u8], value_bytes: usize) {
         self.change_live(key, version_bytes(key, value_bytes));
@@ -103,5 +108,19 @@ impl SizeCounters {
         let later_revisions = (self.began_revision - revision).min(self.earlier_revisions).max(0);
         let scaled = i128::from(self.earlier_history_bytes) * i128::from(later_revisions);
         -(scaled.checked_div(self.earlier_revisions.into()).unwrap_or(0) as i64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_complete_counters_bound_the_live_data() {
+        let mut counters = SizeCounters::default();
+        counters.add(b"key", 1000);
+        assert!(!counters.is_live_below(2000));
+        counters.is_complete = true;
+        assert!(counters.is_live_below(2000) && !counters.is_live_below(1000));
     }
 }

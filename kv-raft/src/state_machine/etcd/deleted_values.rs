@@ -51,10 +51,13 @@ impl Tally {
 }
 
 impl<'s> DeletedValues<'s> {
-    /// Returns `None` outside etcd keyspaces.
+    /// Returns `None` outside etcd keyspaces, and if even deleting all keys would need no claim.
     pub(crate) fn new(store: &'s Store, replica_state: &'s LocalReplicaState) -> Option<Self> {
         let progress = replica_state.progress();
         let shard = EtcdShard::of(&progress)?;
+        if shard.revisions.sizes.is_some_and(|sizes| sizes.is_live_below(CLAIM_BYTES_MIN)) {
+            return None;
+        }
         let extent = progress.areas.of(progress.range.start());
         Some(Self { store, replica_state, shard, extent, visited_keys: 0, bytes: 0 })
     }
