@@ -85,11 +85,23 @@ impl Replica {
         Ok(promise)
     }
 
-    /// Returns the live nodes of the voters and learners in ascending order, each with its replica.
+    /// Waits until this replica has applied the entries that its log has now, which ends their use of disk space. Also
+    /// returns if the replica stops.
+    pub async fn wait_log_applied(&self) {
+        let last_index = self.log.bounds().last_log_id.map(|last| last.index);
+        if let Some(index) = last_index {
+            let _ = self.wait_applied(index).await;
+        }
+    }
+
+    /// Returns the live nodes of the voters and learners in ascending order, each with its replica. Omits hung and
+    /// one-way peers, for which every deletion would wait.
     fn live_members(&self) -> Vec<(NodeId, u64)> {
         let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
         let members = membership.membership().nodes().map(|(replica, member)| (NodeId(member.node), *replica));
-        let mut members: Vec<_> = members.filter(|(node, _)| self.context.transport.alive(*node)).collect();
+        let transport = &self.context.transport;
+        let responds = |node: NodeId| node == transport.node() || !transport.fitness(node).prevents_leading();
+        let mut members: Vec<_> = members.filter(|(node, _)| transport.alive(*node) && responds(*node)).collect();
         members.sort_unstable();
         members
     }

@@ -22,6 +22,7 @@ use kv_proto::pb::v1::{BatchWriteRequest, PutOperation};
 use kv_raft::blocking::off_async_threads;
 use kv_raft::disk_space::account::{SMALL_DELETION_BYTES_MAX, Shortage};
 use kv_raft::replica::DiskPromise;
+use tokio::time::timeout_at;
 
 use super::copies::copied_values;
 use super::local::Call;
@@ -72,9 +73,20 @@ pub fn bulk_deletion(request: &Request) -> Option<&shard::Call> {
 pub async fn reserve_deletion<'a>(call: &Call<'a>, deletion: &shard::Call) -> Result<DiskPromise<'a>, ServiceError> {
     let context = call.shared.host.context();
     let is_large = deletion.is_large_deletion && context.level() >= ETCD_LARGE_DELETIONS;
-    let estimate = off_async_threads(|| context.data().call_disk_bytes(call.shard.id(), deletion, is_large));
-    let bytes = estimate.map_err(|error| errors::data(error, call.shard, 0))?;
-    call.replica.reserve_disk(bytes).await.map_err(|(node, shortage)| lack_of_space(node, shortage))
+    let mut has_waited = false;
+    loop {
+        let estimate = off_async_threads(|| context.data().call_disk_bytes(call.shard.id(), deletion, is_large));
+        let bytes = estimate.map_err(|error| errors::data(error, call.shard, 0))?;
+        let (node, shortage) = match call.replica.reserve_disk(bytes).await {
+            Ok(promise) => return Ok(promise),
+            Err(refusal) => refusal,
+        };
+        // The space may be claimed by an earlier attempt of this deletion, which the shard is still applying.
+        if has_waited || timeout_at(call.deadline, call.replica.wait_log_applied()).await.is_err() {
+            return Err(lack_of_space(node, shortage));
+        }
+        has_waited = true;
+    }
 }
 
 /// Returns the space that a large deletion needs. Refuses it if a live replica's heartbeats report less, because memory
