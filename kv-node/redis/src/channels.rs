@@ -6,7 +6,8 @@
 //!
 //! Not here: forwarding messages to other nodes (`relay`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -61,6 +62,8 @@ enum Audience {
     Readers(u32),
     /// Those that may use the SENTINEL commands.
     SentinelClients,
+    /// The Sentinel clients that have connected to this local address.
+    SentinelClientsAt(SocketAddr),
 }
 
 pub(crate) fn glob(pattern: &[u8]) -> Result<Glob> {
@@ -154,9 +157,17 @@ impl Channels {
         self.deliver_to(audience, message)
     }
 
-    pub(crate) fn deliver_sentinel_event(&self, channel: &'static str, payload: String) {
+    /// Returns the local addresses to which the possible receivers of Sentinel events have connected.
+    pub(crate) fn sentinel_subscriber_addresses(&self) -> BTreeSet<SocketAddr> {
+        let all = self.0.read();
+        let named = SENTINEL_CHANNELS.iter().filter_map(|channel| all.channels.get(channel.as_bytes()));
+        named.chain(all.patterns.values()).flat_map(|one| one.clients.values()).map(|client| client.local).collect()
+    }
+
+    /// Delivers an event to the subscribers that have connected to `local`.
+    pub(crate) fn deliver_sentinel_event(&self, local: SocketAddr, channel: &'static str, payload: String) {
         let message = Publication { channel: channel.into(), payload: payload.into(), ..Publication::default() };
-        self.deliver_to(Audience::SentinelClients, &message);
+        self.deliver_to(Audience::SentinelClientsAt(local), &message);
     }
 
     /// Returns whether a Sentinel event on this channel has a receiver.
@@ -220,7 +231,10 @@ impl Subscribers {
             let may_hear = match audience {
                 Audience::Listeners => may_listen(&state).is_ok(),
                 Audience::Readers(database) => reads_all(&*state.caller, database),
-                Audience::SentinelClients => client.port == Port::Ordinary && state.caller.identity().is_ok(),
+                Audience::SentinelClientsAt(local) if local != client.local => false,
+                Audience::SentinelClients | Audience::SentinelClientsAt(_) => {
+                    client.port == Port::Ordinary && state.caller.identity().is_ok()
+                }
             };
             if may_hear && !client.is_killed() {
                 client.push(&mut state, items);

@@ -5,6 +5,8 @@
 //! Invariants:
 //! - Events go to local subscribers only. Clients subscribe at several nodes, and each node reports its own view.
 //! - Replies and events name the same peer until it fails. go-redis closes its connections whenever the address changes.
+//! - An available node names itself to a client that has reached it on another network than the one that it shares with its
+//!   peers, such as through a port-forward. That client may be unable to reach a peer.
 //! - A node polls its peers only while it has a subscriber to the events, or is asked for the primary. Both share their
 //!   polls, so a peer gets fewer polls than heartbeats with the default settings.
 //!
@@ -160,6 +162,11 @@ impl Failover {
         self.node.is_in_service(node).then_some((node, address))
     }
 
+    /// Returns whether a client that has connected to `local` can be expected to reach the peers' addresses.
+    pub(crate) fn reaches_peers(&self, local: SocketAddr) -> bool {
+        Address::parse(&self.settings().shared_address).is_some_and(|shared| is_address_of(local.ip(), &shared.host))
+    }
+
     /// Records that a reply names this node, so that subscribers are sent to a peer as soon as one is available.
     pub(crate) fn note_named_itself(&self) {
         self.state.lock().has_named_itself = true;
@@ -184,7 +191,10 @@ impl Failover {
         loop {
             let observations = self.observe().await;
             let events = self.state.lock().observe(self.settings(), &observations);
-            events.iter().for_each(|event| self.announce(channels, event));
+            let is_available = matches!(observations.get(&self.settings().node), Some(Observation::Available(_)));
+            for event in &events {
+                self.announce(channels, event, is_available);
+            }
             sleep(POLL_INTERVAL).await;
             let mut state = self.state.lock();
             if !has_subscribers(channels) {
@@ -217,18 +227,23 @@ impl Failover {
         let peers = self.poll_peers().await;
         let Some(primary) = choose_peer(*node, self.state.lock().named.as_ref(), &peers) else { return };
         if self.state.lock().detector.leave(*node) {
-            self.announce(channels, &Event::Failed { address: address.clone(), primary: primary.address });
+            self.announce(channels, &Event::Failed { address: address.clone(), primary: primary.address }, false);
             sleep(SHUTDOWN_DELAY).await;
         }
     }
 
-    fn announce(&self, channels: &Channels, event: &Event) {
+    fn announce(&self, channels: &Channels, event: &Event, is_available: bool) {
         if let Event::Failed { address, primary } = event {
             let from = address.as_ref().map(Address::to_string);
             tracing::info!(from, to = %primary, "redirecting Sentinel clients");
         }
-        for (channel, payload) in self.settings().names.iter().flat_map(|name| event.messages(name)) {
-            channels.deliver_sentinel_event(channel, payload);
+        for local in channels.sentinel_subscriber_addresses() {
+            let own_event = event.with_primary(Address::new(local, ""));
+            let stays = is_available && !self.reaches_peers(local);
+            let Some(event) = (if stays { own_event.as_ref() } else { Some(event) }) else { continue };
+            for (channel, payload) in self.settings().names.iter().flat_map(|name| event.messages(name)) {
+                channels.deliver_sentinel_event(local, channel, payload);
+            }
         }
     }
 }
@@ -255,9 +270,26 @@ fn is_shareable(listen: SocketAddr, advertised_host: &str) -> bool {
     !listen.ip().is_loopback() || host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
+/// Returns whether `host` stands for this local IP address. A name is not resolved, and stands for all but loopback.
+fn is_address_of(local: IpAddr, host: &str) -> bool {
+    let local = local.to_canonical();
+    match host.parse::<IpAddr>() {
+        Ok(ip) => ip.to_canonical() == local,
+        Err(_) => local.is_loopback() == (host == "localhost"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_port_forward_and_another_network_differ_from_the_shared_address() {
+        let is_shared = |local: &str, host| is_address_of(local.parse().unwrap(), host);
+        assert!(is_shared("::ffff:10.0.0.1", "10.0.0.1") && is_shared("10.0.0.1", "kv-0.kv"));
+        assert!(is_shared("127.0.0.2", "127.0.0.2") && is_shared("::1", "localhost"));
+        assert!(!is_shared("192.168.0.1", "10.0.0.1") && !is_shared("::ffff:127.0.0.1", "kv-0.kv"));
+    }
 
     #[test]
     fn a_loopback_port_is_not_offered_to_the_clients_of_other_machines() {

@@ -58,7 +58,11 @@ impl Cluster {
     }
 
     fn connect(&self, node: usize, port: Port) -> Client {
-        let ((stream, theirs), address) = (duplex(1 << 16), ([127, 0, 0, 1], 1).into());
+        self.connect_to([127, 0, 0, 1], node, port)
+    }
+
+    fn connect_to(&self, ip: [u8; 4], node: usize, port: Port) -> Client {
+        let ((stream, theirs), address) = (duplex(1 << 16), (ip, 1).into());
         let frontend = Arc::clone(&self.frontends[node - 1]);
         self.world.tasks.spawn(frontend.serve(
             Box::new(theirs),

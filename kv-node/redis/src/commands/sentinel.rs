@@ -1,6 +1,6 @@
 //! The read-only SENTINEL commands. Every node accepts writes, so each acts as a sentinel that names an available
-//! peer as the primary, and itself only if there is none. A client finds a live node by trying the sentinels in its
-//! configuration.
+//! peer as the primary, and itself if there is none or the client may be unable to reach it. A client finds a live node by
+//! trying the sentinels in its configuration.
 //!
 //! Not here: the events that move connected clients (`failover`).
 
@@ -66,6 +66,14 @@ struct Primary {
 }
 
 async fn find_primary(Session { shared, client }: &Session, node_info: &NodeInfo) -> Primary {
+    let itself = |is_down: bool| Primary {
+        address: Address::new(client.local, &node_info.host),
+        run_id: format!("{:040x}", shared.run),
+        is_down,
+    };
+    if !shared.failover.reaches_peers(client.local) && shared.node.availability() == Availability::Available {
+        return itself(false);
+    }
     let state = Arc::clone(shared);
     // The task finishes a slow poll after the reply, for the next one.
     let mut update = shared.tasks.spawn(async move { state.failover.update_named_peer().await });
@@ -76,12 +84,7 @@ async fn find_primary(Session { shared, client }: &Session, node_info: &NodeInfo
         return Primary { address, run_id: id(node), is_down: false };
     }
     shared.failover.note_named_itself();
-    let availability = shared.node.availability();
-    Primary {
-        address: Address::new(client.local, &node_info.host),
-        run_id: format!("{:040x}", shared.run),
-        is_down: availability == Availability::Unavailable,
-    }
+    itself(shared.node.availability() == Availability::Unavailable)
 }
 
 fn describe(session: &Session, node_info: &NodeInfo, primary: &Primary, name: &str) -> Reply {

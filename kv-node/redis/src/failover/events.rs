@@ -60,6 +60,15 @@ pub(super) enum Event {
 }
 
 impl Event {
+    /// Returns the event for a subscriber that stays with this node, which it reaches at `primary`.
+    pub(super) fn with_primary(&self, primary: Address) -> Option<Self> {
+        match self {
+            Self::Failed { address, .. } => Some(Self::Failed { address: address.clone(), primary }),
+            Self::Moved { .. } => None,
+            Self::Joined { node, address, .. } => Some(Self::Joined { node: *node, address: address.clone(), primary }),
+        }
+    }
+
     /// Returns the channels and payloads of the event for one service name.
     pub(super) fn messages(&self, name: &str) -> Vec<(&'static str, String)> {
         match self {

@@ -141,3 +141,19 @@ async fn sentinel_events_need_a_login_but_no_permission() {
     cluster.world.dead_node.store(2, SeqCst);
     client.expect("[message +switch-master ..]").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_on_another_network_stays_with_its_node_while_that_is_available() {
+    let cluster = Cluster::new();
+    let [mut client, mut events] = [(); 2].map(|()| cluster.connect_to([192, 0, 2, 1], 1, Port::Ordinary));
+    events.check("SUBSCRIBE +switch-master", "[subscribe +switch-master 1]").await;
+    sleep(SETTLE_TIME).await;
+    client.check("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster", "[192.0.2.1 1]").await;
+    cluster.world.dead_node.store(2, SeqCst);
+    events.expect("[message +switch-master mymaster 127.0.0.1 2 192.0.2.1 1]").await;
+    cluster.world.dead_node.store(0, SeqCst);
+    assert_no_event(&mut events).await;
+    cluster.world.draining_node.store(1, SeqCst);
+    events.expect("[message +switch-master mymaster 127.0.0.1 1 127.0.0.1 2]").await;
+    client.check("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster", "[127.0.0.1 2]").await;
+}
