@@ -76,10 +76,12 @@ impl DesiredMembership {
         Self { voters, learners }
     }
 
-    /// Returns the goal of a rollback: the current membership without the learner on `node`.
+    /// Returns the goal of a rollback: the current membership without the learner on `node`, and without the action's
+    /// other learners, which may never catch up either.
     fn without(node: u64, shard: &Shard) -> Self {
         let mut learners = learner_nodes(shard);
-        learners.remove(&node);
+        let is_added = |other: u64| replica_on(shard, other).is_some_and(|replica| is_provisional(shard, replica));
+        learners.retain(|other| *other != node && !is_added(*other));
         Self { voters: voter_nodes(shard), learners }
     }
 }
@@ -103,7 +105,7 @@ pub fn next(records: &Records, observed: &Observed, action: &Action) -> Option<S
     }
     let mut driver =
         ActionDriver { records, observed, action, shard, goal: DesiredMembership::of(action, shard), failure: None };
-    if let Some((node, why)) = driver.out_of_reach() {
+    if let Some((node, why)) = driver.out_of_reach().or_else(|| driver.failed_survivor()) {
         (driver.goal, driver.failure) = (DesiredMembership::without(node, shard), Some(why));
     }
     match driver.grow().or_else(|| driver.lead()) {
@@ -154,6 +156,27 @@ impl ActionDriver<'_> {
             let condition = if is_unfit { "unfit" } else { "unreachable" };
             is_gone.then(|| (node, format!("node {node} has been {condition} for too long")))
         })
+    }
+
+    /// Returns a node that an automatic reduction would keep as a voter, but that has failed since it was chosen, with
+    /// the reason. The next reduction then keeps another voter.
+    fn failed_survivor(&self) -> Option<(u64, String)> {
+        let group = self.observed.groups.get(&self.shard.shard_id)?;
+        let current = voter_nodes(self.shard);
+        let is_reduction = self.action.kind() == ActionKind::ChangeVoters
+            && self.is_automatic()
+            && self.goal.voters.len() < current.len()
+            && self.goal.voters.is_subset(&current);
+        if !is_reduction || group.is_joint || group.voters != self.replicas(&current) {
+            return None;
+        }
+        let failed = self.replicas(&self.goal.voters).into_iter().find(|replica| !self.is_alive(*replica))?;
+        let node = self.node_of(failed)?;
+        Some((node, format!("node {node} was to keep its voter, but is unavailable")))
+    }
+
+    fn is_automatic(&self) -> bool {
+        !self.action.reason.is_empty()
     }
 
     /// Adds the missing replicas to the catalog as learners, which makes their nodes create them.
@@ -227,6 +250,12 @@ impl ActionDriver<'_> {
         let alive = voters.iter().filter(|replica| self.is_alive(**replica)).count();
         if alive * 2 <= voters.len() {
             return self.report("waiting: no majority of the new voters is reachable", self.action.percent);
+        }
+        // A learner still counts as caught up after its node has failed. The action fails if that node stays away.
+        let adds_failed_voter = voters.difference(&group.voters).any(|replica| !self.is_alive(*replica));
+        let removes_working_voter = group.voters.difference(&voters).any(|replica| self.is_alive(*replica));
+        if self.is_automatic() && adds_failed_voter && removes_working_voter {
+            return self.report("waiting: the node of the new voter is unavailable", self.action.percent);
         }
         if voters.contains(&group.leader) {
             return Some(self.take(group, GroupStepKind::ChangeVoters { voters }));
@@ -369,4 +398,77 @@ fn catalog(change: &mut Change, action: &Action, what: &str) -> Step {
     let why = format!("action {} on shard {}: {what}", action.action_id, action.shard_id);
     let change = std::mem::take(change).with_watch(RecordKey::Shard(action.shard_id));
     Step::Catalog { change, why, check: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use kv_proto::pb::admin::v1::{Node, NodeState};
+    use kv_proto::timestamp::Timestamp;
+
+    use super::*;
+
+    /// Returns the next step of an automatic action. Of nodes 1 to 5, the first `voters` vote, and the others have
+    /// provisional learners that have caught up. Nodes in `gone` have been unreachable for too long.
+    fn next_step(action: &Action, voters: u64, down: &[u64], gone: &[u64]) -> String {
+        let mut records = Records::default();
+        let mut observed = Observed::default();
+        let mut shard = Shard { shard_id: 2, preferred_leader_replica_id: 1, ..Shard::default() };
+        let mut group = Group { leader: 1, leader_node: 1, ..Group::default() };
+        let limit = Duration::from_secs(600);
+        observed.silent.max = limit;
+        observed.silent.nodes.extend(gone.iter().map(|node| (*node, limit)));
+        for id in 1..=5 {
+            let node = Node { node_id: id, state: NodeState::Active.into(), ..Node::default() };
+            records.insert(Record::Node(node), Timestamp(1));
+            let role = if id <= voters { ReplicaRole::Voter } else { ReplicaRole::Learner };
+            shard.replicas.push(Replica { replica_id: id, node_id: id, role: role.into() });
+            if id <= voters {
+                group.voters.insert(id);
+            } else {
+                shard.provisional_replica_ids.push(id);
+                group.learners.insert(id);
+            }
+            if !gone.contains(&id) {
+                group.matched.insert(id, 1);
+            }
+            if !down.contains(&id) && !gone.contains(&id) {
+                observed.alive.insert(id);
+                observed.held.insert((2, id));
+            }
+        }
+        records.insert(Record::Shard(shard), Timestamp(1));
+        observed.groups.insert(2, group);
+        let action = Action { shard_id: 2, reason: "automatic".to_owned(), ..action.clone() };
+        format!("{:#}", next(&records, &observed, &action).unwrap())
+    }
+
+    fn voter_change(nodes: &[u64]) -> Action {
+        Action { kind: ActionKind::ChangeVoters.into(), voter_node_ids: nodes.to_vec(), ..Action::default() }
+    }
+
+    #[test]
+    fn a_working_voter_is_not_replaced_by_a_learner_that_has_failed() {
+        let kind = ActionKind::MoveReplica.into();
+        let action = Action { kind, from_node_id: 3, to_node_id: 4, ..Action::default() };
+        let step = next_step(&action, 3, &[], &[]);
+        assert!(step.contains("change voters to {1, 2, 4}"), "{step}");
+        let step = next_step(&action, 3, &[4], &[]);
+        assert!(step.contains("the node of the new voter is unavailable"), "{step}");
+    }
+
+    #[test]
+    fn a_reduction_fails_if_a_voter_that_it_keeps_has_failed() {
+        let step = next_step(&voter_change(&[1, 2, 3]), 5, &[5], &[]);
+        assert!(step.contains("change voters to {1, 2, 3}"), "{step}");
+        let step = next_step(&voter_change(&[1, 2, 3]), 5, &[3], &[]);
+        assert!(step.contains("fails: node 3 was to keep its voter"), "{step}");
+    }
+
+    #[test]
+    fn a_rollback_does_not_wait_for_a_second_dead_learner() {
+        let step = next_step(&voter_change(&[1, 2, 3, 4, 5]), 3, &[], &[4, 5]);
+        assert!(step.contains("remove learner 4"), "{step}");
+    }
 }
