@@ -68,8 +68,9 @@ fn summary(found: &GetBalanceResponse) -> String {
         return format!("Balancing is paused until `kvctl balance resume`.{otherwise}");
     }
     match (found.waiting.trim_end_matches('.'), any) {
+        // A running action would be the reason for waiting.
         ("", false) if found.progress.is_some() => {
-            "The next steps start when the running ones have finished.".to_owned()
+            "None of the remaining moves can start now. If that lasts, run `kvctl doctor`.".to_owned()
         }
         ("", false) if !found.imbalances.is_empty() => "No move or split would improve the balance.".to_owned(),
         ("", false) => "The load is balanced: there is nothing to do.".to_owned(),
@@ -160,6 +161,9 @@ STEP  CHANGE
         let uneven = shown(GetBalanceResponse { imbalances: vec![imbalance], ..Default::default() });
         assert!(uneven.contains("Cannot be corrected: node 1 is busy. Reason: a hot key."), "{uneven}");
         assert!(!moving.contains("is balanced") && !uneven.contains("is balanced"));
+        let progress = Some(BalanceProgress { replica_moves: 4, ..Default::default() });
+        let blocked = shown(GetBalanceResponse { progress, ..Default::default() });
+        assert!(blocked.contains("None of the remaining moves can start now"), "{blocked}");
     }
 
     #[test]
