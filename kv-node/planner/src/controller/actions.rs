@@ -254,7 +254,7 @@ impl ActionDriver<'_> {
         // A learner still counts as caught up after its node has failed. The action fails if that node stays away.
         let adds_failed_voter = voters.difference(&group.voters).any(|replica| !self.is_alive(*replica));
         let removes_working_voter = group.voters.difference(&voters).any(|replica| self.is_alive(*replica));
-        if self.is_automatic() && adds_failed_voter && removes_working_voter {
+        if adds_failed_voter && removes_working_voter {
             return self.report("waiting: the node of the new voter is unavailable", self.action.percent);
         }
         if voters.contains(&group.leader) {

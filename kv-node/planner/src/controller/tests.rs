@@ -233,3 +233,8 @@ fn the_report_names_each_imbalance_that_cannot_be_corrected() {
 fn a_saturated_node_sends_one_copy_for_balance_at_a_time() {
     run("copies_leave_room");
 }
+
+#[test]
+fn an_operators_move_waits_for_a_target_that_fails_after_catching_up() {
+    run("a_move_to_a_node_that_fails_late");
+}
