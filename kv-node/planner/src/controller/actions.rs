@@ -126,13 +126,13 @@ struct ActionDriver<'a> {
     action: &'a Action,
     shard: &'a Shard,
     goal: DesiredMembership,
-    /// Why the action cannot succeed. If set, the action removes its learner from the dead node and then fails.
+    /// Why the action cannot succeed. If set, the action removes the learners that it has added and then fails.
     failure: Option<String>,
 }
 
 impl ActionDriver<'_> {
-    /// Returns a target node that left the cluster or has been unreachable for too long, with the reason. Replicas that
-    /// already vote are left to repair.
+    /// Returns a target node that left the cluster or has been unreachable for too long, with the reason. An automatic
+    /// action also gives up a target whose disk is full. Replicas that already vote are left to repair.
     fn out_of_reach(&self) -> Option<(u64, String)> {
         let group = self.observed.groups.get(&self.shard.shard_id);
         let votes = |replica: &Replica| group.is_some_and(|group| group.voters.contains(&replica.replica_id));
@@ -150,6 +150,9 @@ impl ActionDriver<'_> {
         added.find_map(|node| {
             if !self.records.nodes.get(&node).is_some_and(kv_node_catalog::view::is_member) {
                 return Some((node, format!("node {node} is no longer a member")));
+            }
+            if self.is_automatic() && self.observed.full.contains(&node) {
+                return Some((node, format!("the disk of node {node} is full")));
             }
             let is_unfit = self.observed.is_out_of_service(node);
             let is_gone = (is_unfit || !self.observed.alive.contains(&node)) && self.observed.silent.is_gone(node);

@@ -16,6 +16,9 @@ use crate::zones::Zones;
 /// After an action has failed or was cancelled, its shard is not moved or merged for this long.
 const RETRY_DELAY_MS: u64 = 20_000;
 
+/// After an action has failed, its shard is repaired only onto disks with ample room for this long.
+const CAUTION_PERIOD_MS: u64 = 600_000;
+
 /// The desired and observed state from which a plan is made.
 pub(super) struct ClusterState<'a> {
     pub(super) records: &'a Records,
@@ -78,6 +81,13 @@ impl<'a> ClusterState<'a> {
             && self.observed.bytes.contains_key(&id)
             && !self.observed.stuck.contains(&id)
             && !self.last_actions.get(&id).is_some_and(has_just_failed)
+    }
+
+    /// Whether the shard's last action has failed recently, possibly because its copy filled a disk.
+    pub(super) fn has_failed_recently(&self, shard: &Shard) -> bool {
+        self.last_actions.get(&shard.shard_id).is_some_and(|action| {
+            action.state() == ActionState::Failed && self.observed.now_ms.abs_diff(action.ended_ms) < CAUTION_PERIOD_MS
+        })
     }
 
     /// Whether a node is active, reachable and fit.

@@ -99,7 +99,7 @@ impl<'a> ClusterState<'a> {
             let is_lost = self.state(from) == NodeState::Lost;
             let reason =
                 if is_lost { format!("the data of node {from} is lost") } else { format!("node {from} is draining") };
-            let learner = || spare_learner(self.records, shard, from).filter(|node| self.is_in_service(*node));
+            let learner = || spare_learner(self.records, shard, from).filter(|node| self.can_promote_on(*node));
             if let Some(to) = self.new_host(shard, from, targets).or_else(learner) {
                 return Some(Action { reason, ..movement(shard, from, to, action_id, &caller) });
             }
@@ -120,7 +120,7 @@ impl<'a> ClusterState<'a> {
         let mut nodes = voter_nodes(shard);
         while nodes.len() < wanted {
             // Prefer an existing learner, which already has the data.
-            let is_new = |node: &u64| !nodes.contains(node) && self.is_in_service(*node);
+            let is_new = |node: &u64| !nodes.contains(node) && self.can_promote_on(*node);
             let learner = shard
                 .replicas
                 .iter()
@@ -156,6 +156,10 @@ impl<'a> ClusterState<'a> {
         mut excluded: BTreeSet<u64>,
         targets: &Targets,
     ) -> Option<u64> {
+        // A rollback frees the disk that the copy has filled, and the next copy would fill it again.
+        if self.has_failed_recently(shard) {
+            excluded.extend(self.without_room_for(shard));
+        }
         // Without a slot at the shard's leader, no copy starts now.
         let sender = self.observed.groups.get(&shard.shard_id).map_or(0, |group| group.leader_node);
         if targets.is_probe || targets.slots.sending(sender) >= SLOTS {
@@ -225,6 +229,11 @@ impl<'a> ClusterState<'a> {
 
     fn is_in_service(&self, node: u64) -> bool {
         self.observed.alive.contains(&node) && !self.observed.is_out_of_service(node)
+    }
+
+    /// Whether a learner on the node could work as a voter.
+    fn can_promote_on(&self, node: u64) -> bool {
+        self.is_in_service(node) && !self.observed.full.contains(&node)
     }
 
     /// Whether the node is in a forced drain, which allows shards to continue with fewer replicas.

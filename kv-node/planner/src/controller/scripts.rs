@@ -9,7 +9,8 @@
 //!   `learner SHARD node=N`, `promote SHARD node=N`, `voters SHARD nodes=N,N`, `drop SHARD node=N [force=NAME]`,
 //!   `cancel ACTION`, `split SHARD at=KEY`, `merge SHARD [first=KEY]` (the first chunk ends at KEY), `pause`, `resume`,
 //!   `finish` (an upgrade);
-//! - node state: `kill N`, `start N`, `lost N`, `slow N`, `fast N`, `full N`, `tight N` (no space for another replica),
+//! - node state: `kill N`, `start N`, `lost N`, `slow N`, `fast N`, `full N`, `free N` (no longer full),
+//!   `tight N` (no space for another replica),
 //!   `deaf N` (unreachable only for the controller), `knows N level=N` (runs another build), `hang N` (its disk),
 //!   `recover N` (on probation), `fit N`, `disk N bytes=N`, `overhead N cores=CORES`;
 //! - shard state: `leader SHARD node=N`, `damage SHARD node=N`, `stuck SHARD`, `whole SHARD` (has no split key),
@@ -95,6 +96,7 @@ impl World {
             }
             "slow" => _ = self.slow.insert(id),
             "full" => _ = self.full.insert(id),
+            "free" => _ = self.full.remove(&id),
             "tight" => _ = self.room.insert(id, 0),
             "deaf" => _ = self.deaf.insert(id),
             "hang" => _ = self.unfit.insert(id, UnfitCause::HungDisk),
@@ -329,7 +331,7 @@ impl goldenscript::Runner for World {
                 Ok(String::new())
             }
             "drain" | "undrain" | "remove" | "kill" | "start" | "slow" | "fast" | "full" | "tight" | "deaf"
-            | "lost" | "hang" | "recover" | "fit" | "disk" | "overhead" => {
+            | "free" | "lost" | "hang" | "recover" | "fit" | "disk" | "overhead" => {
                 let node = id()?;
                 self.node_command(name, node, &mut arguments)
             }

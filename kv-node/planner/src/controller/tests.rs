@@ -238,3 +238,8 @@ fn a_saturated_node_sends_one_copy_for_balance_at_a_time() {
 fn an_operators_move_waits_for_a_target_that_fails_after_catching_up() {
     run("a_move_to_a_node_that_fails_late");
 }
+
+#[test]
+fn an_automatic_move_gives_up_a_target_whose_disk_fills() {
+    run("a_target_whose_disk_fills");
+}
