@@ -1,7 +1,9 @@
 //! Chooses the voters to remove from a shard that has too many. No I/O.
 //!
-//! Invariants: every voter that stays is reachable, intact and caught up, so the new configuration has all the data and
-//! its full tolerance of failures.
+//! Invariants:
+//! - every voter that stays is reachable, intact and caught up, so the new configuration has all the data and its full
+//!   tolerance of failures;
+//! - a reduction waits for unavailable voters if it would otherwise keep more voters in one zone.
 //!
 //! Not here: how many voters stay (`edits::voters`), adding voters (`repair`).
 
@@ -10,6 +12,7 @@ use std::collections::BTreeSet;
 use kv_proto::pb::admin::v1::{Action, NodeState, Shard};
 
 use super::cluster_state::ClusterState;
+use super::observed::Group;
 use crate::edits::actions::{Caller, voters};
 use crate::edits::voters::reduced_voters;
 use crate::edits::{replica_on, voter_nodes};
@@ -28,10 +31,25 @@ impl ClusterState<'_> {
                 && group.caught_up(replica)
         };
         let all = voter_nodes(shard);
-        let mut kept: BTreeSet<u64> = all.iter().copied().filter(is_sound).collect();
-        if kept.len() < wanted {
+        let kept = self.choose_survivors(shard, group, all.iter().copied().filter(is_sound).collect(), wanted)?;
+        let ideal = self.choose_survivors(shard, group, all.clone(), wanted)?;
+        let largest_zone = |nodes: &BTreeSet<u64>| nodes.iter().map(|node| self.zones.crowd(*node, nodes)).max();
+        if largest_zone(&kept) > largest_zone(&ideal) {
             return None;
         }
+        let caller = Caller { now_ms: self.observed.now_ms, epoch: shard.epoch, force: &[] };
+        let reason = format!("it has {} voters, and needs {wanted}", all.len());
+        Some(Action { reason, ..voters(shard, &kept, action_id, &caller) })
+    }
+
+    /// Reduces the candidate nodes to `wanted`. Returns `None` if there are too few.
+    fn choose_survivors(
+        &self,
+        shard: &Shard,
+        group: &Group,
+        mut kept: BTreeSet<u64>,
+        wanted: usize,
+    ) -> Option<BTreeSet<u64>> {
         while kept.len() > wanted {
             // Ties go to another position in each shard, so that all nodes lose about as many replicas.
             let rank = |(position, node): &(u64, u64)| {
@@ -42,8 +60,6 @@ impl ClusterState<'_> {
             let (_, node) = (0..).zip(kept.iter().copied()).max_by_key(rank)?;
             kept.remove(&node);
         }
-        let caller = Caller { now_ms: self.observed.now_ms, epoch: shard.epoch, force: &[] };
-        let reason = format!("it has {} voters, and needs {wanted}", all.len());
-        Some(Action { reason, ..voters(shard, &kept, action_id, &caller) })
+        (kept.len() == wanted).then_some(kept)
     }
 }

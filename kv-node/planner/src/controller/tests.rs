@@ -243,3 +243,8 @@ fn an_operators_move_waits_for_a_target_that_fails_after_catching_up() {
 fn an_automatic_move_gives_up_a_target_whose_disk_fills() {
     run("a_target_whose_disk_fills");
 }
+
+#[test]
+fn a_reduction_waits_for_a_zone_that_is_down() {
+    run("fewer_replicas_with_a_zone_down");
+}
