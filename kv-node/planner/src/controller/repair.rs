@@ -21,6 +21,7 @@ use super::copies::{CopySlots, SLOTS, Urgency};
 use super::starts::Starts;
 use crate::edits::actions::{Caller, movement, removal, voters};
 use crate::edits::nodes::{has_voter_elsewhere, spare_learner};
+use crate::edits::voters::odd_at_most;
 use crate::edits::{BY_CHECK, BY_DRAIN, FORCE_QUORUM, replica_on, voter_nodes};
 use crate::placement::PlacementCounts;
 use crate::zones::others;
@@ -112,12 +113,18 @@ impl<'a> ClusterState<'a> {
             let reason = format!("the content of its replica on node {} differs from the others", wrong.node_id);
             return self.replace(shard, wrong, targets, action_id, &caller).map(|action| Action { reason, ..action });
         }
+        self.add_voters(shard, targets, action_id, &caller)
+    }
+
+    /// Adds the voters that a shard lacks. With too few targets, it grows to the largest odd number that they allow.
+    fn add_voters(&self, shard: &Shard, targets: &Targets, action_id: u64, caller: &Caller<'_>) -> Option<Action> {
         let wanted = self.voters_wanted(shard);
         let had = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter).count();
         if had >= wanted {
             return None;
         }
         let mut nodes = voter_nodes(shard);
+        let mut enlarged = None;
         while nodes.len() < wanted {
             // Prefer an existing learner, which already has the data.
             let is_new = |node: &u64| !nodes.contains(node) && self.can_promote_on(*node);
@@ -126,11 +133,14 @@ impl<'a> ClusterState<'a> {
                 .iter()
                 .find(|replica| replica.role() == ReplicaRole::Learner && is_new(&replica.node_id));
             let other = || self.target(shard, &nodes, BTreeSet::new(), targets);
-            let added = learner.map(|replica| replica.node_id).or_else(other)?;
+            let Some(added) = learner.map(|replica| replica.node_id).or_else(other) else { break };
             nodes.insert(added);
+            if nodes.len() == wanted || nodes.len() == odd_at_most(nodes.len()) {
+                enlarged = Some(nodes.clone());
+            }
         }
         let reason = format!("it has {had} of {wanted} voters");
-        Some(Action { reason, ..voters(shard, &nodes, action_id, &caller) })
+        Some(Action { reason, ..voters(shard, &enlarged?, action_id, caller) })
     }
 
     /// Chooses the node for a replica that must leave `from`, if possible one whose disk can hold the replica.

@@ -248,3 +248,8 @@ fn an_automatic_move_gives_up_a_target_whose_disk_fills() {
 fn a_reduction_waits_for_a_zone_that_is_down() {
     run("fewer_replicas_with_a_zone_down");
 }
+
+#[test]
+fn a_shard_grows_to_three_voters_while_five_do_not_fit() {
+    run("growth_with_too_few_targets");
+}
