@@ -141,6 +141,8 @@ pub struct Observed {
     pub heard: BTreeSet<u64>,
     /// Nodes that run, but are unfit now. They may be missing from `alive`.
     pub unfit: BTreeMap<u64, UnfitCause>,
+    /// How long each node with a slow disk has been unfit, by its own report.
+    pub slow_for: BTreeMap<u64, Duration>,
     /// Nodes that have recovered, and must stay fit for longer before they receive leaders or replicas.
     pub on_probation: BTreeSet<u64>,
     /// Nodes that are or recently were unreachable.
@@ -236,6 +238,9 @@ impl Observed {
     fn add_fitness(&mut self, node: u64, unfitness: Option<Unfitness>, probation_ms: u64) {
         if let Some(unfitness) = unfitness {
             self.unfit.insert(node, unfitness.cause());
+            if unfitness.cause() == UnfitCause::SlowDisk {
+                self.slow_for.insert(node, Duration::from_millis(unfitness.duration_ms));
+            }
         } else if probation_ms > 0 {
             self.on_probation.insert(node);
         }
@@ -380,7 +385,7 @@ mod tests {
 
     #[test]
     fn an_unfit_node_accumulates_downtime_unless_its_disk_is_merely_slow() {
-        let unfit = |cause: UnfitCause| Some(Unfitness { cause: cause.into(), ..Unfitness::default() });
+        let unfit = |cause: UnfitCause| Some(Unfitness { cause: cause.into(), duration_ms: 7000, sync_ms: 0 });
         let peer = |node_id, cause| PeerStatus { node_id, unfitness: unfit(cause), ..PeerStatus::default() };
         let peers = vec![peer(4, UnfitCause::HungDisk), peer(5, UnfitCause::NoInboundLinks)];
         let statuses = [
@@ -392,6 +397,7 @@ mod tests {
         let observed = Observed::new(0, &(1..).zip(statuses).collect());
         assert_eq!(observed.heard, BTreeSet::from([1, 3, 4]));
         assert_eq!([1, 2, 3, 4, 5].map(|node| observed.is_fit(node)), [true, false, false, false, false]);
+        assert_eq!(observed.slow_for, BTreeMap::from([(3, Duration::from_secs(7))]));
         assert_eq!(observed.on_probation, BTreeSet::from([4]));
     }
 

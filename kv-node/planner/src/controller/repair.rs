@@ -1,5 +1,5 @@
-//! Plans repairs: moves replicas off draining, lost and dead nodes, replaces corrupt replicas, and restores the
-//! replication factor. No I/O.
+//! Plans repairs: moves replicas off draining, lost and dead nodes and off slow disks, replaces corrupt replicas, and
+//! restores the replication factor. No I/O.
 //!
 //! Invariants:
 //! - an action starts only if its nodes have a free slot for its copy;
@@ -114,6 +114,26 @@ impl<'a> ClusterState<'a> {
             return self.replace(shard, wrong, targets, action_id, &caller).map(|action| Action { reason, ..action });
         }
         self.add_voters(shard, targets, action_id, &caller)
+            .or_else(|| self.leave_slow_disk(shard, targets, action_id, &caller))
+    }
+
+    /// Moves a replica off a disk that has been slow for as long as a node may be unreachable. The replica still works,
+    /// so it stays unless all voters are in service, and a target has ample room and keeps the zones as far apart.
+    fn leave_slow_disk(&self, shard: &Shard, targets: &Targets, action_id: u64, caller: &Caller<'_>) -> Option<Action> {
+        let limit = self.observed.silent.max;
+        let mut overdue = self.observed.slow_for.iter().filter(|(_, slow_for)| !limit.is_zero() && **slow_for >= limit);
+        overdue.find_map(|(&from, slow_for)| {
+            replica_on(shard, from)?;
+            self.observed.groups.get(&shard.shard_id)?;
+            if !voter_nodes(shard).into_iter().all(|node| self.is_in_service(node)) {
+                return None;
+            }
+            let crowded = self.records.nodes.keys().copied().filter(|to| self.zones.would_crowd(shard, from, *to));
+            let excluded = crowded.chain(self.without_room_for(shard)).collect();
+            let to = self.elsewhere(shard, from, excluded, targets)?;
+            let reason = format!("the disk of node {from} has been slow for {} minutes", slow_for.as_secs() / 60);
+            Some(Action { reason, ..movement(shard, from, to, action_id, caller) })
+        })
     }
 
     /// Adds the voters that a shard lacks. With too few targets, it grows to the largest odd number that they allow.

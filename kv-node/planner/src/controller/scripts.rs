@@ -10,7 +10,7 @@
 //!   `cancel ACTION`, `split SHARD at=KEY`, `merge SHARD [first=KEY]` (the first chunk ends at KEY), `pause`, `resume`,
 //!   `finish` (an upgrade);
 //! - node state: `kill N`, `start N`, `lost N`, `slow N`, `fast N`, `full N`, `free N` (no longer full),
-//!   `tight N` (no space for another replica),
+//!   `tight N` (no space for another replica), `throttle N` (its disk is slow),
 //!   `deaf N` (unreachable only for the controller), `knows N level=N` (runs another build), `hang N` (its disk),
 //!   `recover N` (on probation), `fit N`, `disk N bytes=N`, `overhead N cores=CORES`;
 //! - shard state: `leader SHARD node=N`, `damage SHARD node=N`, `stuck SHARD`, `whole SHARD` (has no split key),
@@ -100,7 +100,12 @@ impl World {
             "tight" => _ = self.room.insert(id, 0),
             "deaf" => _ = self.deaf.insert(id),
             "hang" => _ = self.unfit.insert(id, UnfitCause::HungDisk),
+            "throttle" => {
+                self.unfit.insert(id, UnfitCause::SlowDisk);
+                self.slow_since.insert(id, self.costs.seconds);
+            }
             "recover" => {
+                self.slow_since.remove(&id);
                 self.unfit.remove(&id);
                 self.on_probation.insert(id);
             }
@@ -331,7 +336,7 @@ impl goldenscript::Runner for World {
                 Ok(String::new())
             }
             "drain" | "undrain" | "remove" | "kill" | "start" | "slow" | "fast" | "full" | "tight" | "deaf"
-            | "free" | "lost" | "hang" | "recover" | "fit" | "disk" | "overhead" => {
+            | "free" | "lost" | "hang" | "throttle" | "recover" | "fit" | "disk" | "overhead" => {
                 let node = id()?;
                 self.node_command(name, node, &mut arguments)
             }

@@ -253,3 +253,8 @@ fn a_reduction_waits_for_a_zone_that_is_down() {
 fn a_shard_grows_to_three_voters_while_five_do_not_fit() {
     run("growth_with_too_few_targets");
 }
+
+#[test]
+fn replicas_leave_a_disk_that_stays_slow_if_that_is_safe() {
+    run("a_disk_that_stays_slow");
+}

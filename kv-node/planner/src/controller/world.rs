@@ -49,6 +49,8 @@ pub(super) struct World {
     pub(super) dead: BTreeSet<u64>,
     pub(super) slow: BTreeSet<u64>,
     pub(super) unfit: BTreeMap<u64, UnfitCause>,
+    /// When each slow disk became slow, in seconds.
+    pub(super) slow_since: BTreeMap<u64, u64>,
     pub(super) on_probation: BTreeSet<u64>,
     /// How long a learner takes to catch up.
     pub(super) copy_seconds: u64,
@@ -192,10 +194,12 @@ impl World {
         let held = self.held.iter().filter(|(shard, id)| self.dead.is_empty() || self.is_up(self.node_of(*shard, *id)));
         let led = self.groups.iter().filter(|(_, group)| self.works(group.leader_node));
         let current = Reconciled { catalog_version: self.records.version, shards: Vec::new() };
+        let age = |since: u64| Duration::from_secs(self.costs.seconds - since);
         let mut observed = Observed {
             now_ms: 5 + self.costs.seconds * 1000,
             may_lead: alive.clone(),
             unfit: self.unfit.clone(),
+            slow_for: self.slow_since.iter().map(|(node, since)| (*node, age(*since))).collect(),
             on_probation: self.on_probation.clone(),
             silent,
             full: self.full.clone(),
