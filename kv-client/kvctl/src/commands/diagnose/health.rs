@@ -144,7 +144,9 @@ fn good_verdict(sample: &Sample, assessment: &Assessment, style: Style) -> Strin
     let shards = sample.shards.len();
     // The exit code stays 0, because scripts wait for it before they add a node or change a setting.
     if !assessment.read_only_shards.is_empty() {
-        return read_only_verdict(assessment.read_only_shards.len(), shards, &full_disks(&sample.shards), style);
+        let sick = assessment.sick_nodes().into_iter().map(|sick| sick.description);
+        let causes = std::iter::once(full_disks(&sample.shards)).chain(sick).collect::<Vec<_>>().join(", and ");
+        return read_only_verdict(assessment.read_only_shards.len(), shards, &causes, style);
     }
     let verdict = style.paint(&format!("healthy: all {} have a leader", human::count(shards, "shard")), Tone::Good);
     match defects(sample, assessment).join(", and ").as_str() {
@@ -196,8 +198,8 @@ fn bad_verdict(sample: &Sample, assessment: &Assessment, unknown: Option<&str>, 
     format!("{}\nrun kvctl doctor for a diagnosis", style.paint(&verdict, Tone::Bad))
 }
 
-fn read_only_verdict(read_only: usize, shards: usize, full_disks: &str, style: Style) -> String {
-    let text = format!("read-only: {read_only} of {shards} shards lack the disk space for writes{full_disks}");
+fn read_only_verdict(read_only: usize, shards: usize, causes: &str, style: Style) -> String {
+    let text = format!("read-only: {read_only} of {shards} shards lack the disk space for writes{causes}");
     let advice = "health exits with 0 while reads are served: run kvctl doctor, which exits with 5 for a full disk";
     format!("{}\n{advice}", style.paint(&text, Tone::Bad))
 }
