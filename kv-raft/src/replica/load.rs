@@ -466,7 +466,7 @@ mod tests {
         let sampled = || load.sample.lock().keys.iter().map(|access| access.key.clone()).collect::<Vec<_>>();
         touch(1000);
         assert!(sampled().is_empty());
-        load.measured(Work::led(1, 1, 1), 0.3, TICK);
+        load.measured(Work::led(1, 1, 1), 1.2 * BUSY_CORES, TICK);
         (0..64).for_each(|_| touch(1));
         assert_eq!(sampled(), ["0"]);
         touch(130);
