@@ -116,7 +116,8 @@ async fn write(world: &World, node: Channel, target: &Target, now: u64) -> Resul
             AdminServiceClient::new(node).update_keyspace(request).await?;
         }
         Target::Key(key) => {
-            let header = RequestHeader { keyspace, wrong_node: WrongNode::Forward.into(), ..Default::default() };
+            let (wrong_node, timeout_ms) = (WrongNode::Forward.into(), ATTEMPT_TIMEOUT.as_millis().try_into()?);
+            let header = RequestHeader { keyspace, wrong_node, timeout_ms, ..Default::default() };
             let request =
                 PutRequest { header: Some(header), key: key.clone().into(), value: "x".into(), ..Default::default() };
             KvServiceClient::new(node).put(request).await?;
