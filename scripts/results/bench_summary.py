@@ -11,17 +11,25 @@ from markdown import paragraph, significant, table
 
 RESULTS = "docs/results/benchmarks.md"
 
-# Each row's title and figure, and its baseline's system.
+# Each row's title and figure, and its baseline's system. Like is compared with like first. The rows in which only kv's
+# clients pipeline their requests come last.
 HEADLINE = [
     ("Durable puts, separate clients", Source("separate-clients", "put-separate", REQUESTS), "etcd"),
-    ("Durable puts", Source("etcd", "put-256", REQUESTS), "etcd"),
-    ("Linearizable gets", Source("etcd", "get-256", REQUESTS), "etcd"),
+    ("Linearizable gets, separate clients", Source("separate-clients", "get-separate", REQUESTS), "etcd"),
+    ("Kubernetes updates, etcd API, {clients} clients", Source("etcd-requests", "update", "throughput"), BASELINE),
     ("Median latency of a put, 1 client", Source("etcd", "put-1", "p50"), "etcd"),
     ("Pause after `kill -9` of the leader, 1 client", Source("failover", "killed", "pause of writes"), "etcd"),
-    ("Kubernetes updates, etcd API, {clients} clients", Source("etcd-requests", "update", "throughput"), BASELINE),
+    ("Redis SET", Source("redis", "set-256", REQUESTS), "redis+2"),
     ("Redis SET", Source("redis", "set-256", REQUESTS), "redis"),
+    ("Redis ZADD", Source("redis", "zadd-256", REQUESTS), "redis+2"),
     ("Redis ZADD", Source("redis", "zadd-256", REQUESTS), "redis"),
-    ("Contended payments with `add`, 64 clients", Source("payments", "64", REQUESTS, "add"), "postgres pooled"),
+    ("Durable puts, shared client", Source("etcd", "put-256", REQUESTS), "etcd"),
+    ("Linearizable gets, shared client", Source("etcd", "get-256", REQUESTS), "etcd"),
+    (
+        "Contended payments with `add`, 64 callers of a shared client",
+        Source("payments", "64", REQUESTS, "add"),
+        "postgres pooled",
+    ),
 ]
 
 # The limits that compare kv with itself: a sentence for two figures, the first figure, and the system of the second.
@@ -96,16 +104,16 @@ def headline(runs: Runs) -> str | None:
     cores = " or ".join(unique(str(run.machine.cores) for run in quoted))
     builds = " They come from several builds." if len({run.machine for run in quoted}) > 1 else ""
     conditions = (
-        f"Three nodes and the load generator share {cores} cores, and every system syncs each write. Unless a row "
-        "says otherwise, there are 256 clients, one shard, no TLS, and data that fits in memory. The "
-        f"[figures]({RESULTS}) are medians of {rounds} rounds and can vary twofold, so compare them only within a "
-        f"row.{builds}"
+        f"Three nodes and the load generator share {cores} cores. Every system syncs each write, and Valkey waits for "
+        "both replicas. Unless a row says otherwise, there are 256 clients, one shard, no TLS, and data that fits in "
+        f"memory. The [figures]({RESULTS}) are medians of {rounds} rounds and can vary twofold, so compare them only "
+        f"within a row.{builds}"
     )
     if any(sum(run.figures(FAILED)) for run in quoted):
         conditions += " **Some operations failed.**"
     pipelining = (
-        "Separate clients have a connection each, as in most applications. **The larger lead over etcd comes from "
-        "pipelining:** the 256 clients share one client object, which packs their requests into shared messages."
+        "Separate clients have a connection each, as in most applications. **A shared client's larger lead comes from "
+        "pipelining:** kv's library packs the requests of many callers into one message."
     )
     parts = [table(["", "kv", "baseline", "its figure", "kv is"], lines, right={1, 3, 4}), paragraph(conditions)]
     notes = [pipelining, _largest_size(runs)]

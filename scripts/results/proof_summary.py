@@ -85,15 +85,18 @@ def verdict(parts: Sequence[Part]) -> list[str]:
     return [f"Fault tests of earlier commits found **no lost write and no consistency violation** in {tests}."]
 
 
-def explained_failures(parts: Sequence[Part]) -> list[str]:
-    """The sentences on the open failures, and on those that are fixed."""
+def explained_failures(parts: Sequence[Part], *, names_fixed: bool) -> list[str]:
+    """The sentences on the open failures, and on those that are fixed, which are either named or only counted."""
     causes = [cause for part in parts for cause in known_causes(part)]
     sentences = []
     if unfixed := list(dict.fromkeys(cause.text for cause in causes if not cause.fixed_in)):
         subject = "One failure is" if len(unfixed) == 1 else f"{len(unfixed)} failures are"
         sentences.append(f"**{subject} open**: {'; '.join(unfixed)}.")
     if fixed := dict.fromkeys(cause.text for cause in causes if cause.fixed_in):
-        sentences.append(f"Fixed, but not yet confirmed by a long run that passes: {'; '.join(fixed)}.")
+        if names_fixed:
+            sentences.append(f"Fixed, but not yet confirmed by a long run that passes: {'; '.join(fixed)}.")
+        else:
+            sentences.append(f"A long run has yet to confirm the fix of {counted(len(fixed), 'failure')}.")
     return sentences
 
 
@@ -104,20 +107,20 @@ def omissions(parts: Sequence[Part]) -> list[str]:
     return missing + unfinished + sorted({check for part in parts for check in part.skipped})
 
 
-def findings(parts: Sequence[Part]) -> list[str]:
+def findings(parts: Sequence[Part], *, names_fixed: bool) -> list[str]:
     """The sentences that the README and the page share."""
     sentences = verdict(parts)
     if pause := runs_of(parts, "storms").of_kind(*TIMED_STORMS).most("leader_kill_ms"):
         sentences.append(f"After a leader was killed under load, writes took up to {seconds(pause)} to resume.")
-    return sentences + explained_failures(parts)
+    return sentences + explained_failures(parts, names_fixed=names_fixed)
 
 
 def summary(parts: Sequence[Part]) -> str:
     """The page's first paragraph, which names the checks that did not run."""
     not_run = [f"**Not run**: {'; '.join(omitted)}."] if (omitted := omissions(parts)) else []
-    return paragraph(" ".join(findings(parts) + not_run))
+    return paragraph(" ".join(findings(parts, names_fixed=True) + not_run))
 
 
 def readme_summary(parts: Sequence[Part]) -> str:
     details = "the dates, and the checks that did not run" if omissions(parts) else "the dates"
-    return paragraph(" ".join([*findings(parts), f"The [results]({RESULTS}) list {details}."]))
+    return paragraph(" ".join([*findings(parts, names_fixed=False), f"The [results]({RESULTS}) list {details}."]))

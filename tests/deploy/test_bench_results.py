@@ -193,7 +193,7 @@ class Tables(unittest.TestCase):
         runs = {"etcd": puts("etcd", {"kv": 30_000, "etcd": 5000})}
         self.assertEqual(limits(runs), "")
         runs["shards"] = puts("shards", {"3 nodes, 1 shard": 60_000, "3 nodes, 256 shards": 45_000})
-        self.assertIn(f"| Durable puts | 30,000/s | etcd | 5,000/s | 6.0 {TIMES} faster |", headline(runs) or "")
+        self.assertIn(f"shared client | 30,000/s | etcd | 5,000/s | 6.0 {TIMES} faster |", headline(runs) or "")
         self.assertIn("45,000/s on 256 shards, and 60,000/s on one", limits(runs))
 
     def test_a_higher_rate_and_a_lower_time_are_faster(self) -> None:
@@ -208,6 +208,10 @@ class Tables(unittest.TestCase):
 
     def test_the_headline_leads_with_separate_clients(self) -> None:
         self.assertRegex(headline(saved()) or "", r"--:\|\n\| Durable puts, separate clients \| [\d,]+/s \| etcd")
+
+    def test_valkey_with_replicas_stands_beside_the_single_valkey(self) -> None:
+        rows = [line.split(" | ") for line in (headline(saved()) or "").splitlines() if line.startswith("| Redis SET")]
+        self.assertRegex("; ".join(cells[2] for cells in rows), r"^Valkey \S+ with two replicas; one Valkey \S+$")
 
     def test_a_comparison_renders_without_its_other_systems(self) -> None:
         runs = saved()

@@ -175,6 +175,12 @@ class Findings(unittest.TestCase):
                 self.assert_reported(records, sentence, cell, is_clear=True)
                 self.assertIn(f"| `storms` | a test was wrong | {state} |", page_of(Part("storms", records)))
 
+    def test_the_readme_names_open_failures_and_counts_fixed_ones(self) -> None:
+        causes = [Cause("a node was slow", ""), Cause("a test was wrong", "c2")]
+        text = unwrapped(readme_summary([Part("storms", [replace(failure(failed=2), causes=causes)])]))
+        self.assertIn("open**: a node was slow. A long run has yet to confirm the fix of 1 failure.", text)
+        self.assertNotIn("a test was wrong", text)
+
     def test_a_fixed_time_is_open_if_it_is_missed_again(self) -> None:
         fixed = failure({"missed_times": [{"event": "a put", "took_ms": 900, "limit_ms": 500, "fixed_in": "c2"}]})
         self.assert_reported([fixed], "passes: a put took 0.90 s", "1 fixed failure", is_clear=True)
