@@ -33,7 +33,9 @@ def load(saved: Iterable[Mapping[str, Any]]) -> Runs:
 def blocks(runs: Runs) -> dict[str, dict[str, str | None]]:
     """Returns the generated blocks of each page by name. A block is None if its results are missing."""
     shared = {run.benchmark for run in main_runs(runs)}
-    sections = {name: section(runs[name], name not in shared) if name in runs else None for name in SECTIONS}
+    sections = {
+        name: section(runs[name], name not in shared, for_page=True) if name in runs else None for name in SECTIONS
+    }
     if sections["growth"]:
         sections["growth"] = f"{GROWTH_CHART}\n\n{sections['growth']}"
     return {

@@ -239,14 +239,18 @@ def judge(goal: Goal, runs: Runs) -> Verdict:
 
 
 def goal_table(runs: Runs, only_measured: bool = False) -> str:
-    """Returns the tally and the table, or an empty string if the table would be empty."""
+    """Returns the tally and the table, or an empty string if no goal counts.
+
+    The terminal gets all measured goals. The page counts all goals, and lists those that are not met.
+    """
     verdicts = [(goal, judge(goal, runs)) for goal in GOALS]
     verdicts = [(goal, verdict) for goal, verdict in verdicts if verdict.is_met is not None or not only_measured]
     if not verdicts:
         return ""
     words = {True: "met", False: "**missed**", None: "not measured"}
     met, missed, unmeasured = (sum(verdict.is_met is result for _, verdict in verdicts) for result in words)
-    lines = [[goal.title, one.goal, one.measured, one.range, one.figures, words[one.is_met]] for goal, one in verdicts]
+    shown = [(goal, one) for goal, one in verdicts if only_measured or not one.is_met]
+    lines = [[goal.title, one.goal, one.measured, one.range, one.figures, words[one.is_met]] for goal, one in shown]
     header = ["measure", "goal", "measured", "range", "figure / baseline", "result"]
     tally = f"Of {len(verdicts)} goals, {met} are met, {missed} are missed, and {unmeasured} are not measured."
     return f"{tally}\n\n{table(header, lines, right={2, 3, 4})}"

@@ -4,7 +4,7 @@ Not here: rendering a table (bench_tables), the text around a block (docs/result
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from bench_results import BASELINE, KV, REQUESTS, Run
 from bench_tables import Table, caption, exact, render
@@ -85,10 +85,28 @@ class Section:
     description: Sequence[str] = ()
     # Stands after the description if the run has no failure.
     passed: str = ""
+    # Replaces `tables` on the page, which has only the comparisons and the figures that the manual cites.
+    page: Sequence[Table] = ()
+
+
+def abridged(
+    page: Sequence[Table], details: Sequence[Table], description: Sequence[str] = (), passed: str = ""
+) -> Section:
+    """A section whose `details` are printed after its other tables, but are left out of the page."""
+    return Section([*page, *details], description, passed, page)
 
 
 def clusters(baseline: str, measure: str = "keys", column: str = "CPU") -> Table:
     return Table([measure], [column], systems=(), baseline=baseline, titles=SHORT_LOADS, system_header="cluster")
+
+
+def scaling(baseline: str) -> Section:
+    """Compares the sizes of a cluster. The page omits the mixed load."""
+    return Section([clusters(baseline)], page=[replace(clusters(baseline), loads="get|put")])
+
+
+def redis_peer(baseline: str) -> Table:
+    return Table(["keys"], baseline=baseline, needs_baseline=True, titles=REDIS_LOADS)
 
 
 def puts(*systems: str) -> Table:
@@ -101,36 +119,32 @@ def large_data(measures: Sequence[str], loads: str = "", columns: Sequence[str] 
 
 
 BESIDE_BASELINE = [Table(baseline=BASELINE)]
+TRANSACTIONS = Table(
+    [REQUESTS],
+    ["p50", "p99", "attempts per commit"],
+    systems=(),
+    baseline="put of one key",
+    load_header="clients",
+    system_header="load",
+    titles={REQUESTS: "commits"},
+)
+CONNECTIONS = Table(["memory per connection"], systems=(), load_header="clients", system_header="connections")
 
 SECTIONS = {
     "etcd": Section([Table(["keys"], ["p50", "p99", "CPU", "client CPU"], baseline="etcd", titles=LOADS)]),
     "separate-clients": Section([Table(["keys"], ["p50", "p99", "CPU"], baseline="etcd", titles=LOADS)]),
-    "shards": Section([clusters("3 nodes, 1 shard")]),
+    "shards": scaling("3 nodes, 1 shard"),
     "light": Section([clusters("3 nodes, 1 shard", "CPU", "p99")], ["The load is {rate} gets per second."]),
-    "nodes": Section([clusters("3 nodes, 18 shards")]),
+    "nodes": scaling("3 nodes, 18 shards"),
     "security": Section([clusters("insecure")]),
-    "redis": Section(
+    "redis": abridged(
         [
             Table(["keys"], ["p99", "CPU"], baseline="redis", titles=REDIS_LOADS),
-            *(
-                Table(["keys"], baseline=baseline, needs_baseline=True, titles=REDIS_LOADS)
-                for baseline in ["redis+2", "kvrocks", "kv grpc"]
-            ),
-        ]
+            *map(redis_peer, ["redis+2", "kvrocks"]),
+        ],
+        [redis_peer("kv grpc")],
     ),
-    "transactions": Section(
-        [
-            Table(
-                [REQUESTS],
-                ["p50", "p99", "attempts per commit"],
-                systems=(),
-                baseline="put of one key",
-                load_header="clients",
-                system_header="load",
-                titles={REQUESTS: "commits"},
-            )
-        ]
-    ),
+    "transactions": Section([TRANSACTIONS], page=[replace(TRANSACTIONS, loads="^(1|64)$")]),
     "contention": Section(
         [
             Table(
@@ -216,19 +230,16 @@ SECTIONS = {
             "The time until repair starts includes a `node_silence_max` of {silence_s} s.",
         ],
     ),
-    "rejoin": Section(
-        [Table(load_header="DNS", titles=REJOIN)],
-        ["Two of three nodes start together at new IP addresses. A REST client writes to the third."],
-    ),
-    "splits": Section(
-        [puts("before the split", "the key moves", "the key stays"), Table()],
+    "splits": abridged(
+        [puts("before the split", "the key moves", "the key stays")],
+        [Table()],
         ["16 paced clients write during {splits} splits."],
     ),
-    "backups": Section(
-        [puts("alone", "backing up", "archiving"), Table()], ["16 paced clients write to {keys} keys in one shard."]
+    "backups": abridged(
+        [puts("alone", "backing up", "archiving")], [Table()], ["16 paced clients write to {keys} keys in one shard."]
     ),
-    "expiry": Section(
-        [puts("alone", "keys expire"), Table()], ["16 clients write while {keys} other keys expire within a minute."]
+    "expiry": abridged(
+        [puts("alone", "keys expire")], [Table()], ["16 clients write while {keys} other keys expire within a minute."]
     ),
     "watches": Section(
         [Table(baseline="etcd")],
@@ -238,27 +249,7 @@ SECTIONS = {
     "idle": Section([Table()], ["Each of three nodes has a replica of {shards} idle shards."]),
     "dev": Section([Table(baseline=BASELINE, titles={KV: "`--dev`", BASELINE: "one node on disk"})]),
     "connections": Section(
-        [
-            Table(
-                ["memory per connection"],
-                ["idle CPU per node", "get p50", "get p99"],
-                systems=(),
-                load_header="clients",
-                system_header="connections",
-            )
-        ]
-    ),
-    "reconnects": Section(
-        [
-            Table(["time"], ["connections", "failed attempts", "elections"], load_header="clients"),
-            Table(
-                ["get p99"],
-                ["get p50", "slowest get"],
-                systems=["during"],
-                baseline="before",
-                load_header="clients",
-            ),
-        ]
+        [replace(CONNECTIONS, columns=["idle CPU per node", "get p50", "get p99"])], page=[CONNECTIONS]
     ),
     "overload": Section(
         [
@@ -287,7 +278,7 @@ SECTIONS = {
         passed="No request failed.",
     ),
     "capacity": Section([Table(["CPU"], ["up to", "served"], systems=["expected"], baseline="measured")]),
-    "compression": Section(
+    "compression": abridged(
         [
             Table(
                 ["writes"],
@@ -297,7 +288,9 @@ SECTIONS = {
                 load_header="values",
                 system_header="mode",
                 titles={"writes": "keys written"},
-            ),
+            )
+        ],
+        [
             Table(
                 [f"{TRAFFIC[0]} CPU"],
                 [f"{kind} CPU" for kind in TRAFFIC[1:]],
@@ -305,8 +298,8 @@ SECTIONS = {
                 baseline="off",
                 load_header="values",
                 system_header="mode",
-            ),
-        ]
+            )
+        ],
     ),
     "on-disk": Section(
         [
@@ -326,12 +319,14 @@ SECTIONS = {
             "The cached baseline holds {cached_mib} MiB.",
         ],
     ),
-    "large-data": Section(
+    "large-data": abridged(
         [
             large_data(["rate"], "load|overwrite|backup|restore|replacing", WRITE_COSTS),
+            Table(["CPU per replica"], ["write amplification"], baseline="kvrocks", needs_baseline=True),
+        ],
+        [
             large_data(["CPU if cached", "CPU from disk", "stored / peers"]),
             large_data(["time"], "deleting|first key"),
-            Table(["CPU per replica"], ["write amplification"], baseline="kvrocks", needs_baseline=True),
         ],
         [
             "There are {small_keys} small values of 1 KiB of text, {small_mib} MiB in all.",
@@ -339,7 +334,7 @@ SECTIONS = {
             "The larger load has {larger_mib} MiB.",
         ],
     ),
-    "large": Section(
+    "large": abridged(
         [
             Table(["time"], ["rate", "CPU", "peak memory", "stored", "shards"], load_header="phase"),
             Table(
@@ -349,8 +344,8 @@ SECTIONS = {
                 load_header="mixed load during",
                 system_header="request",
             ),
-            Table(["stopping a node", "starting a node and catching up"]),
         ],
+        [Table(["stopping a node", "starting a node and catching up"])],
         ["Three nodes with a memory budget of {budget_mib} MiB each hold {data_mib} MiB of values in {keys} keys."],
         "**Passed:** no request failed, every key had its expected value, all replicas were equal, and memory stayed "
         "within the budget.",
@@ -408,18 +403,35 @@ SECTIONS = {
             "{busy_clients} clients can send.",
         ],
     ),
-    "limits": Section([Table(["operations"], ["p50", "p99"], systems=["machine"], titles=LIMITS)]),
 }
 
-# The comparison of two clusters in alternating rounds, which is never published.
+# The benchmarks that have no block on the page. Their results are only printed, and judged by the goals.
 UNPUBLISHED = {
+    "rejoin": Section(
+        [Table(load_header="DNS", titles=REJOIN)],
+        ["Two of three nodes start together at new IP addresses. A REST client writes to the third."],
+    ),
+    "reconnects": Section(
+        [
+            Table(["time"], ["connections", "failed attempts", "elections"], load_header="clients"),
+            Table(
+                ["get p99"],
+                ["get p50", "slowest get"],
+                systems=["during"],
+                baseline="before",
+                load_header="clients",
+            ),
+        ]
+    ),
+    "limits": Section([Table(["operations"], ["p50", "p99"], systems=["machine"], titles=LIMITS)]),
+    # The comparison of two clusters in alternating rounds.
     "--against": Section(
         [Table(["keys", "p99", "CPU"], baseline=BASELINE, has_verdicts=True, titles={KV: "this", BASELINE: "other"})]
-    )
+    ),
 }
 
 
-def section(run: Run, names_build: bool) -> str:
+def section(run: Run, names_build: bool, *, for_page: bool = False) -> str:
     """Returns the description, tables and caption of a run. A benchmark without a section shows all its rows."""
     wording = (SECTIONS | UNPUBLISHED).get(run.benchmark, Section([Table(systems=())]))
     sizes = {name: exact(value) for name, value in run.parameters.items()}
@@ -431,5 +443,6 @@ def section(run: Run, names_build: bool) -> str:
             continue
     sentences += ["" if run.failures else wording.passed, run.remark]
     description = paragraph(" ".join(filter(None, sentences)))
-    parts = [description, *(render(run, table) for table in wording.tables), caption(run, names_build)]
+    tables = wording.page if for_page and wording.page else wording.tables
+    parts = [description, *(render(run, table) for table in tables), caption(run, names_build)]
     return "\n\n".join(filter(None, parts))

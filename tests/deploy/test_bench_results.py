@@ -19,7 +19,7 @@ import bench_models
 from bench_derived import WHOLE_RUN, with_derived_rows
 from bench_goals import GOALS, Goal, Verdict, goal_table, judge, versus
 from bench_results import Conditions, Machine, Row, Run, Runs, Source
-from bench_sections import SECTIONS, section
+from bench_sections import SECTIONS, UNPUBLISHED, section
 from bench_summary import HEADLINE, LIMITS, build, headline, limits
 from bench_tables import Table, caption, number, render, verdict
 from markdown import replace_block, significant
@@ -69,13 +69,21 @@ class Pages(unittest.TestCase):
     def test_every_table_goal_and_headline_finds_its_rows_in_the_saved_results(self) -> None:
         runs = saved()
         for name, run in runs.items():
-            for table in SECTIONS[name].tables:
+            wording = (SECTIONS | UNPUBLISHED)[name]
+            for table in [*wording.tables, *wording.page]:
                 self.assertTrue(render(run, table), f"{name}: {table}")
         for goal in GOALS:
             self.assertEqual(judge(goal, runs).is_met is None, goal.source.benchmark not in runs, goal.title)
         measured = [title for title, source, _ in HEADLINE if source.benchmark in runs]
         self.assertEqual((headline(runs) or "").count("\n| "), len(measured))
         self.assertEqual(len(limits(runs).splitlines()), sum(source.benchmark in runs for _, source, _ in LIMITS))
+
+    def test_the_terminal_has_the_figures_that_the_page_omits(self) -> None:
+        runs = saved()
+        blocks = bench.blocks(runs)["results/benchmarks.md"]
+        for name, detail in [("shards", "| mixed |"), ("expiry", "| removal |")]:
+            self.assertIn(detail, section(runs[name], False))
+            self.assertNotIn(detail, blocks[name] or detail)
 
     def test_only_the_named_block_is_replaced(self) -> None:
         page = "a\n<!-- x: written by b -->\nold\n<!-- /x -->\n<!-- y -->\nkept\n<!-- /y -->\n"
@@ -287,6 +295,7 @@ class Goals(unittest.TestCase):
         runs = {"memory": Run("memory", [row("kv", 40, load="no data", measure="memory")])}
         self.assertIn(f"1 are met, 0 are missed, and {len(GOALS) - 1} are not measured", goal_table(runs))
         self.assertEqual(goal_table(runs, only_measured=True).count("\n| "), 2)
+        self.assertNotIn("| met |", goal_table(runs))
 
 
 def overload(completed: Sequence[float], slow_seconds: int = 0, failures_at: int = -1, capacity: float = 100) -> Run:
