@@ -13,10 +13,12 @@ from pathlib import Path
 from markdown import replace_block
 from proof_page import page
 from proof_records import PARTS, Part, Plan, Record, Result
-from proof_store import Store, read_parts
+from proof_store import Store, read_lines, read_parts
 from proof_summary import readme_summary
 
 RECORDS = "tests/proof"
+# The mutants that existed when the pages were written, so that adding a mutant does not outdate the pages.
+MUTANTS = f"{RECORDS}/mutants.txt"
 
 
 def pages(root: Path) -> dict[Path, str]:
@@ -26,7 +28,7 @@ def pages(root: Path) -> dict[Path, str]:
     stages = {name: stages for name, *stages in map(str.split, lines)}
     readme = root / "README.md"
     return {
-        root / "docs/results/tests.md": page(parts, stages),
+        root / "docs/results/tests.md": page(parts, stages, read_lines(root / MUTANTS)),
         readme: replace_block(readme.read_text(), "proof", readme_summary(parts)),
     }
 
@@ -109,6 +111,7 @@ def publish(store: Store, _: argparse.Namespace) -> None:
 
 
 def report(_: Store, arguments: argparse.Namespace) -> None:
+    (arguments.root / MUTANTS).write_text("".join(f"{name}\n" for name in sorted(all_mutants(arguments.root))))
     for file, text in pages(arguments.root).items():
         file.write_text(text)
 

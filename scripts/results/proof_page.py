@@ -4,7 +4,7 @@ A section without runs is left out. The page judges no figure: each test asserts
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from markdown import paragraph, significant, table
 from proof_records import PARTS, Outcome, Part, all_runs
@@ -21,6 +21,30 @@ INTRODUCTION = """# Results of the long tests
 names the test that checks it. A *storm* injects kills, network partitions and clock jumps into a real cluster under
 load."""
 
+# Edit this text after such a run, because it leaves no record.
+DEPLOYMENTS = """These runs are no part of the long tier's records.
+
+| commit | what has run |
+|---|---|
+| 75c13e16 | the image, built by buildah 1.28, under the tests' stand-in for Docker |
+| 3ff0471c | Compose 1.29 and 5.5 accept the compose file, and its nodes start as processes |
+| e55afe38 (preview 4) | the image and the compose file without its `ulimits`, under Docker 20.10 and Compose 5.5 |
+| e55afe38 (preview 4) | the chart, once, on Kubernetes 1.34.3 with three kubelets in containers and local volumes |
+
+Under Docker, stops, kills, pauses and disconnections lost none of 43,376 acknowledged writes. Both images had a base
+system from debootstrap. The run on Kubernetes covered installation, rolling updates, drains, scaling, a lost volume,
+killed and isolated nodes, and a secret rotation.
+
+**Not run:**
+
+- `tests/image/compose`, `docker load`, Docker's classic builder, Docker Hub's base images, the image's build from
+  source, and cgroup v2.
+- On Kubernetes, a load balancer, an Ingress controller, an enforced network policy, cert-manager and the Prometheus
+  operator.
+- The [rolling upgrade test](../testing/compatibility.md#upgrades-and-mixed-builds) from 0.1.1. Those from previews 2 to
+  4 restart local processes, without ssh or systemd.
+- The [CI workflow](../internals/releasing.md#github-actions) on GitHub. It passes actionlint."""
+
 KIND_TITLES = {
     **{kind: f"storms {variant}" for kind, variant in STORMS.items()},
     "disk": "disk faults",
@@ -31,8 +55,8 @@ KIND_TITLES = {
 }
 
 
-def page(parts: Sequence[Part], stages: Mapping[str, Sequence[str]]) -> str:
-    """`stages` has the present stages of each part."""
+def page(parts: Sequence[Part], stages: Mapping[str, Sequence[str]], all_mutants: Collection[str] = ()) -> str:
+    """`stages` has the present stages of each part, and `all_mutants` the names of the present mutants."""
     runs = all_runs(parts)
     sections = {
         "Tests": tests(parts, stages),
@@ -46,9 +70,10 @@ def page(parts: Sequence[Part], stages: Mapping[str, Sequence[str]]) -> str:
         ],
         "Soak": soak(runs.of_kind("soak-protocol")) + resources(runs.of_kind("soak-resource")),
         "Fuzzing": fuzzing(runs.of_kind("fuzz")),
-        "Mutants": mutants(runs.of_kind("mutants")),
+        "Mutants": mutants(runs.of_kind("mutants"), all_mutants),
         "Coverage": coverage(runs.of_kind("coverage")),
         "Advisories": advisories(runs.of_kind("advisories")),
+        "Deployments": [DEPLOYMENTS],
     }
     blocks = [block for title, blocks in sections.items() if blocks for block in (f"## {title}", *blocks)]
     return "\n\n".join([INTRODUCTION, summary(parts), *blocks]) + "\n"
@@ -251,14 +276,16 @@ def fuzzing(runs: Runs) -> list[str]:
     return [paragraph(text + (f"**Failed**: {listed(failed)}." if failed else "No target failed."))]
 
 
-def mutants(runs: Runs) -> list[str]:
+def mutants(runs: Runs, all_mutants: Collection[str]) -> list[str]:
     if not runs:
         return []
-    crates = listed(f"{len(each)} in {crate}" for crate, each in runs.grouped("crate").items())
+    not_run = set(all_mutants) - {run.text("name") for run in runs}
     text = (
         "Each [mutant](../testing/mutants.md) is a planted bug that a test of the gate must catch. "
-        f"The tests caught {runs.total('caught')} of {len(runs)}. The mutants are {crates}."
+        f"The tests caught {runs.total('caught')} of the {len(runs)} that ran."
     )
+    if not_run:
+        text += f" **Not run**: {len(not_run)} of all {len(runs) + len(not_run)}."
     if missed := [f"`{run.text('name')}`" for run in runs if run.is_missed_mutant]:
         text += f" **Missed**: {listed(missed)}."
     return [paragraph(text)]
@@ -275,10 +302,13 @@ def advisories(runs: Runs) -> list[str]:
 
 
 def coverage(runs: Runs) -> list[str]:
-    rows = [
-        [run.text("name"), f"{run.number('lines'):,}", percent(run.number("lines_covered"), run.number("lines"), 1)]
-        for run in runs
-    ]
+    if not runs:
+        return []
     share = percent(runs.total("lines_covered"), runs.total("lines"), 1)
-    text = f"The gate's unit and cluster tests run {share} of the product's lines, by `cargo llvm-cov`."
-    return [text, figures(["crate", "lines", "covered"], rows)] if runs else []
+    least = min(runs, key=lambda run: run.number("lines_covered") / max(run.number("lines"), 1))
+    least_share = percent(least.number("lines_covered"), least.number("lines"), 1)
+    text = (
+        f"The gate's unit and cluster tests run {share} of the product's lines, by `cargo llvm-cov`. "
+        f"The least covered crate is {least.text('name')}, with {least_share}."
+    )
+    return [paragraph(text)]

@@ -314,8 +314,9 @@ class Figures(unittest.TestCase):
         text = page_of(*parts)
         self.assertIn("7 inputs to 2 targets, each for at least 299 s", text)
         self.assertIn("`b`, got 2. **Failed**: `b`.", text)
-        self.assertIn("caught 1 of 2. The mutants are 2 in kv-raft. **Missed**: `two`.", text)
-        self.assertIn("| kv-raft | 3,000 | 66.6% |", text)
+        self.assertIn("caught 1 of the 2 that ran. **Missed**: `two`.", text)
+        self.assertIn("**Not run**: 1 of all 3.", unwrapped(page(parts, {}, ["one", "two", "new"])))
+        self.assertIn("The least covered crate is kv-raft, with 66.6%.", text)
 
     def test_the_advisories_state_the_date_and_origin_of_their_database(self) -> None:
         for is_local in (0, 1):
