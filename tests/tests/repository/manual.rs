@@ -1,9 +1,10 @@
 //! Checks the form of the manual: its links and the paths that other files name lead to a page and a heading, table
-//! cells are short, guides describe only the current build, and the README's program is one that other tests run.
+//! cells are short, guides describe only the current build, decision records name their amendments, and the README's
+//! program is one that other tests run.
 //!
 //! Not here: whether the pages are true (guarantees; kv-node, config).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -163,6 +164,34 @@ fn named_builds(text: &str) -> Vec<String> {
     found
 }
 
+/// Returns the paragraph with the status of a decision record.
+fn status(record: &str) -> Option<&str> {
+    record.split("\n\n").find(|paragraph| paragraph.starts_with("**Status:**"))
+}
+
+/// Returns the faults in the statuses of decision records, whose texts are given by file name. A status links to the
+/// records that it amends, and their statuses must link back, or a reader would take a replaced decision as current.
+fn status_faults(records: &BTreeMap<String, String>) -> Vec<String> {
+    let mut found = Vec::new();
+    for (name, text) in records {
+        let Some(own_status) = status(text) else {
+            found.push(format!("{name} has no status"));
+            continue;
+        };
+        for other in links(own_status).map(linked_file) {
+            let Some(other_status) = records.get(other).and_then(|record| status(record)) else { continue };
+            if !links(other_status).any(|link| linked_file(link) == name.as_str()) {
+                found.push(format!("the status of {other} does not link to {name}"));
+            }
+        }
+    }
+    found
+}
+
+fn linked_file(link: &str) -> &str {
+    link.split_once('#').map_or(link, |(file, _)| file)
+}
+
 #[test]
 fn every_relative_link_has_a_target() -> Result<()> {
     let mut found = Vec::new();
@@ -201,6 +230,18 @@ fn no_guide_names_a_commit_or_a_feature_level() -> Result<()> {
     refuse("remarks on builds that belong in docs/upgrading.md", &GUIDES, named_builds)
 }
 
+#[test]
+fn amended_decision_records_link_to_their_amendments() -> Result<()> {
+    let mut records = BTreeMap::new();
+    for path in git_files(&["ls-files"], &["docs/adr/0*.md"])? {
+        let text = fs::read_to_string(workspace().join(&path))?;
+        records.insert(path.trim_start_matches("docs/adr/").to_owned(), text);
+    }
+    let found = status_faults(&records);
+    ensure!(found.is_empty(), "incomplete statuses of decision records:\n{}", found.join("\n"));
+    Ok(())
+}
+
 /// `tests/clients` and `tests/release` install the Python client and run the first program of its README.
 #[test]
 fn the_readme_shows_the_tested_python_program() -> Result<()> {
@@ -233,6 +274,18 @@ fn named_pages_are_found_except_in_urls_and_other_commits() {
     let source =
         "See docs/a.md. (../docs/b/c.md#d-e) docs/*.md docs/bench v1:docs/old.md https://example.com/docs/f.md";
     assert_eq!(named_pages(source), [("docs/a.md", ""), ("docs/b/c.md", "d-e")]);
+}
+
+#[test]
+fn a_missing_status_and_a_missing_amendment_link_are_found() {
+    let records = [
+        ("1.md", "# 1\n\n**Status:** accepted. Amended by\n[2](2.md#part).\n\nSee [3](3.md)."),
+        ("2.md", "# 2\n\n**Status:** accepted. Amends [1](1.md)."),
+        ("3.md", "# 3\n\n**Status:** accepted. Amends [1](1.md)."),
+        ("4.md", "# 4\n\nSee [1](1.md)."),
+    ];
+    let records = BTreeMap::from(records.map(|(name, text)| (name.to_owned(), text.to_owned())));
+    assert_eq!(status_faults(&records), ["the status of 1.md does not link to 3.md", "4.md has no status"]);
 }
 
 #[test]
