@@ -22,25 +22,13 @@ names the test that checks it. A *storm* injects kills, network partitions and c
 load."""
 
 # Edit this text after such a run, because it leaves no record.
-DEPLOYMENTS = """These runs are no part of the long tier's records.
-
-| commit | what has run |
-|---|---|
-| 75c13e16 | the image, built by buildah 1.28, under the tests' stand-in for Docker |
-| 3ff0471c | Compose 1.29 and 5.5 accept the compose file, and its nodes start as processes |
-| e55afe38 (preview 4) | the image and the compose file without its `ulimits`, under Docker 20.10 and Compose 5.5 |
-| e55afe38 (preview 4) | the chart, once, on Kubernetes 1.34.3 with three kubelets in containers and local volumes |
-
-Under Docker, stops, kills, pauses and disconnections lost none of 43,376 acknowledged writes. Both images had a base
-system from debootstrap. The run on Kubernetes covered installation, rolling updates, drains, scaling, a lost volume,
-killed and isolated nodes, and a secret rotation.
+DEPLOYMENTS = """The runs under [Docker](../deployment.md#what-is-tested) and on
+[Kubernetes](../kubernetes.md#what-is-tested) are no part of the long tier's records. Those pages also say which parts are
+untested.
 
 **Not run:**
 
-- `tests/image/compose`, `docker load`, Docker's classic builder, Docker Hub's base images, the image's build from
-  source, and cgroup v2.
-- On Kubernetes, a load balancer, an Ingress controller, an enforced network policy, cert-manager and the Prometheus
-  operator.
+- `tests/image/compose`.
 - The [rolling upgrade test](../testing/compatibility.md#upgrades-and-mixed-builds) from 0.1.1. Those from previews 2 to
   4 restart local processes, without ssh or systemd.
 - The [CI workflow](../internals/releasing.md#github-actions) on GitHub. It passes actionlint."""

@@ -1,4 +1,4 @@
-"""The runs that long tests record, and the totals of their figures. docs/testing/results.md lists their fields."""
+"""The runs that long tests record, and the totals of their figures. docs/testing/results.md describes the format."""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

@@ -14,7 +14,7 @@ use serde_json::Value;
 /// The environment variable that names the directory. `scripts/proof` sets it.
 const DIRECTORY_VARIABLE: &str = "KV_PROOF_RUNS";
 
-/// Appends a run of this kind to `KIND.jsonl`. docs/testing/results.md describes its fields.
+/// Appends a run of this kind to `KIND.jsonl`. docs/testing/results.md describes the format.
 pub fn record(kind: &str, mut run: Value) -> Result<()> {
     let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) else { return Ok(()) };
     run.as_object_mut().context("a run is an object")?.insert("kind".to_owned(), kind.into());

@@ -291,7 +291,7 @@ const CERTIFICATES: [&str; 10] = [
 ];
 
 /// Pairs each case for the mirror with the psql case that must have the same outcome. The two differ only in the two
-/// ways that docs/import-export.md lists.
+/// ways that docs/reference/import-export.md lists.
 fn combinations(certificate: &str) -> Vec<(String, String)> {
     let same = |case: &str| (case.to_owned(), case.to_owned());
     let own = format!("{certificate}.crt");
