@@ -56,6 +56,11 @@ pub(crate) async fn switch_failover(world: World) -> turmoil::Result {
                 let fast_failover = Some(!keyspace.fast_failover);
                 let request =
                     UpdateKeyspaceRequest { name: keyspace.name.clone(), fast_failover, ..Default::default() };
+                if keyspace.fast_failover {
+                    for shard in view.shards_of(KeyspaceId(keyspace.keyspace_id)) {
+                        world.state.lock().progress.count_order(shard.id());
+                    }
+                }
                 let switched = client.admin().latest().update_keyspace(request).await.map(drop);
                 tracing::info!(keyspace = %keyspace.name, ?fast_failover, ?switched, "switch");
                 world.state.lock().completed.switches += u64::from(switched.is_ok());

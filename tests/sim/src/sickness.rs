@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use kv_proto::ids::ShardId;
+
 /// The longest time until a write is acknowledged while a disk hangs, and while connections or packets are dropped.
 const DISK_BOUND_MS: u64 = 6_000;
 const NETWORK_BOUND_MS: u64 = 4_000;
@@ -38,11 +40,17 @@ pub(crate) struct Progress {
     pub(crate) sickness: Option<Sickness>,
     /// The writes that were checked against a bound.
     pub(crate) writes: u64,
+    /// The requests that change a shard's leader: moves, transfers, and turning fast failover off, which needs a new term.
+    pub(crate) orders: BTreeMap<ShardId, u64>,
     /// The highest value of each measure, for the seed's record.
     pub(crate) maxima: BTreeMap<&'static str, u64>,
 }
 
 impl Progress {
+    pub(crate) fn count_order(&mut self, shard: ShardId) {
+        *self.orders.entry(shard).or_default() += 1;
+    }
+
     pub(crate) fn note(&mut self, measure: &'static str, value: u64) {
         let maximum = self.maxima.entry(measure).or_default();
         *maximum = value.max(*maximum);

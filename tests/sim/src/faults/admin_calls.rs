@@ -4,6 +4,7 @@
 
 use futures::{StreamExt as _, stream};
 use kv_client::admin::{Admin, pb};
+use kv_proto::ids::ShardId;
 use kv_proto::pb::admin::v1::{MergeShardsRequest, SplitShardRequest};
 use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
@@ -30,7 +31,7 @@ impl Faults {
     pub(super) fn transfer(&mut self) -> bool {
         let Some((shard, holds, _)) = self.shard() else { return false };
         let Some(to) = holds.choose(&mut self.rng).copied() else { return false };
-        self.course.count_order(shard);
+        self.world.state.lock().progress.count_order(ShardId(shard));
         self.order(AdminCall::Transfer { shard, to });
         true
     }
@@ -41,7 +42,7 @@ impl Faults {
         else {
             return false;
         };
-        self.course.count_order(shard);
+        self.world.state.lock().progress.count_order(ShardId(shard));
         self.order(AdminCall::Move { shard, from, to });
         true
     }

@@ -58,14 +58,6 @@ pub(super) struct Course {
     sicknesses: u64,
     /// The elections of each shard before the first sickness.
     earlier_elections: BTreeMap<ShardId, u64>,
-    /// The requested moves and transfers of each shard.
-    orders: BTreeMap<ShardId, u64>,
-}
-
-impl Course {
-    pub(super) fn count_order(&mut self, shard: u64) {
-        *self.orders.entry(ShardId(shard)).or_default() += 1;
-    }
 }
 
 impl Faults {
@@ -131,7 +123,7 @@ impl Faults {
         for (shard, elections) in state.oracle.elections_by_shard() {
             let count_in = |counts: &BTreeMap<ShardId, u64>| counts.get(&shard).copied().unwrap_or_default();
             let elections = elections - count_in(&course.earlier_elections);
-            let unordered = elections.saturating_sub(ELECTIONS_PER_ORDER * count_in(&course.orders));
+            let unordered = elections.saturating_sub(ELECTIONS_PER_ORDER * count_in(&state.progress.orders));
             let measure = if course.flapping.is_some() { "flapping_elections" } else { "elections" };
             state.progress.note(measure, unordered);
             let allowed = ELECTIONS_SPARE + ELECTIONS_PER_SICKNESS * course.sicknesses;
