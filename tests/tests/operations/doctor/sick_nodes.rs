@@ -14,7 +14,7 @@ use kv_tier::HANG_TIMEOUT;
 /// Waits until kvctl at a healthy and at the sick node 3, and node 1's console, show `cause`.
 async fn await_reports(cluster: &Cluster, cause: &str, health_code: i32) -> Result<()> {
     // No call of doctor may wait for its timeout.
-    let commands = [("health", health_code), ("status", 0), ("shard list", 0), ("--timeout 10m doctor --quick", 5)];
+    let commands = [("health", health_code), ("status", 0), ("shard list", 0), ("--timeout 1m doctor --quick", 5)];
     let reports = [1, 3].into_iter().flat_map(|node| commands.map(|command| (node, command)));
     let reports = reports.map(|(node, (line, code))| async move {
         let endpoints = [cluster.node(node).address()];

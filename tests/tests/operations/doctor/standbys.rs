@@ -35,7 +35,8 @@ async fn the_lag_of_a_standby_grows_once_its_replication_stops() -> Result<()> {
     await_lag(&standby, false, |lag| lag >= 3.0).await?;
 
     // A standby without any data is reported at once.
-    let link = KeyspaceLink { role: LinkRole::Follows.into(), address: from.clone(), ..KeyspaceLink::default() };
+    let (role, cluster_id) = (LinkRole::Follows.into(), "primary".to_owned());
+    let link = KeyspaceLink { role, cluster_id, address: from.clone(), ..KeyspaceLink::default() };
     let request = UpdateKeyspaceRequest { name: "other".into(), link: Some(link), ..UpdateKeyspaceRequest::default() };
     kvctl::expect(&standby.endpoints(), &["keyspace", "create", "other"], 0).await?;
     standby.admin().await?.service().update_keyspace(with_change_timeout(request)).await?;
