@@ -3,7 +3,8 @@
 //! Invariants:
 //! - every voter that stays is reachable, intact and caught up, so the new configuration has all the data and its full
 //!   tolerance of failures;
-//! - a reduction waits for unavailable voters if it would otherwise keep more voters in one zone.
+//! - a reduction waits for unavailable voters if it would otherwise keep more voters in one zone;
+//! - among equally crowded zones, a node that is full or was recently unfit loses its voter first.
 //!
 //! Not here: how many voters stay (`edits::voters`), adding voters (`repair`).
 
@@ -54,8 +55,9 @@ impl ClusterState<'_> {
             // Ties go to another position in each shard, so that all nodes lose about as many replicas.
             let rank = |(position, node): &(u64, u64)| {
                 let is_leaving = self.state(*node) != NodeState::Active;
+                let is_impaired = self.observed.full.contains(node) || !self.observed.is_fit(*node);
                 let turn = (position + shard.shard_id) % kept.len() as u64;
-                (is_leaving, self.zones.crowd(*node, &kept), *node != group.leader_node, turn)
+                (is_leaving, self.zones.crowd(*node, &kept), is_impaired, *node != group.leader_node, turn)
             };
             let (_, node) = (0..).zip(kept.iter().copied()).max_by_key(rank)?;
             kept.remove(&node);

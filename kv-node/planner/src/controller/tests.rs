@@ -250,6 +250,11 @@ fn a_reduction_waits_for_a_zone_that_is_down() {
 }
 
 #[test]
+fn a_change_of_replicas_avoids_a_full_node() {
+    run("replicas_change_with_a_full_disk");
+}
+
+#[test]
 fn a_shard_grows_to_three_voters_while_five_do_not_fit() {
     run("growth_with_too_few_targets");
 }

@@ -22,7 +22,9 @@ pub(super) fn update(
     change: &mut Change,
 ) -> Result<(), ServiceError> {
     if replicas.is_multiple_of(2) || replicas > REPLICAS_MAX {
-        let why = format!("must be odd and at most {REPLICAS_MAX}: an even number tolerates no more failures");
+        let is_even_in_range = (2..=REPLICAS_MAX).contains(&replicas);
+        let reason = if is_even_in_range { ": an even number tolerates no more failures" } else { "" };
+        let why = format!("must be odd and at most {REPLICAS_MAX}{reason}");
         return Err(ServiceError::invalid("replicas", why));
     }
     let name = &keyspace.name;
