@@ -9,9 +9,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kv_proto::pb::admin::v1::{KeyspaceState, Replica, ReplicaRole, Shard, ShardListing};
+use kv_proto::pb::admin::v1::{KeyspaceState, NodeState, Replica, ReplicaRole, Shard, ShardListing};
 
 use super::{ClusterState, Finding, Severity, drain, finding, leader_of, outages};
+use crate::assessment::NodeHealth;
 use crate::human;
 use crate::shards::{Outage, follower_lag, is_catalog, status_by_id};
 
@@ -83,6 +84,8 @@ enum ShardProblem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Remedy {
     Running,
+    // Too few nodes can take a replica, and this one is full, sick or down.
+    AwaitNode { node: u64 },
     Promote { node: u64 },
     Add { node: u64 },
     NewNode,
@@ -133,6 +136,9 @@ fn voters(cluster: &ClusterState<'_>, listing: &ShardListing, shard: &Shard) -> 
     if have >= want {
         return None;
     }
+    if let Some(node) = awaited_node(cluster, shard, want - have) {
+        return Some(ShardProblem::UnderReplicated { have, want, remedy: Remedy::AwaitNode { node } });
+    }
     let learner = shard.replicas.iter().find(|replica| replica.role() == ReplicaRole::Learner);
     let remedy = match (learner, cluster.candidates(listing).first()) {
         _ if cluster.has_running_action(shard.shard_id) => Remedy::Running,
@@ -141,6 +147,22 @@ fn voters(cluster: &ClusterState<'_>, listing: &ShardListing, shard: &Shard) -> 
         (None, None) => Remedy::NewNode,
     };
     Some(ShardProblem::UnderReplicated { have, want, remedy })
+}
+
+/// Returns a full, sick or unreachable node that the controller needs for a shard's `missing` voters.
+fn awaited_node(cluster: &ClusterState<'_>, shard: &Shard, missing: usize) -> Option<u64> {
+    if shard.fewer_voters || cluster.has_running_action(shard.shard_id) {
+        return None;
+    }
+    let active = cluster.nodes.iter().filter(|(_, (node, _))| node.state() == NodeState::Active).map(|(id, _)| *id);
+    let spare = active.filter(|node| voters_of(shard).all(|voter| voter.node_id != *node));
+    let (ready, blocked): (Vec<u64>, Vec<u64>) =
+        spare.partition(|node| cluster.assessment.node(*node) == NodeHealth::Up && !is_full(cluster, *node));
+    blocked.first().copied().filter(|_| ready.len() < missing)
+}
+
+fn is_full(cluster: &ClusterState<'_>, node: u64) -> bool {
+    cluster.status(node).is_some_and(|status| status.read_only)
 }
 
 /// Returns the replicas that are down although their node is reachable.
@@ -197,6 +219,18 @@ fn under_replicated(
     let id = shards.first();
     match remedy {
         Remedy::Running => found.help("a repair is in progress", "kvctl action list --running"),
+        Remedy::AwaitNode { node } => {
+            let (needed, state) = if is_full(cluster, node) {
+                ("a node with disk space", "full")
+            } else {
+                ("a healthy node", "not healthy")
+            };
+            let what =
+                format!("{}: the controller waits for {needed}, and {} is {state}", found.what, cluster.name(node));
+            Finding { what, ..found }
+                .help("the voters are added automatically once enough nodes can take them", "kvctl node list")
+                .help("or add a node", cluster.add_node())
+        }
         Remedy::Promote { node } => {
             found.help(shards.each("make its learner a voter"), format!("kvctl shard promote {id} --node {node}"))
         }
@@ -337,7 +371,18 @@ fn keyspaces(cluster: &ClusterState<'_>) -> Vec<Finding> {
 mod tests {
     use kv_proto::pb::admin::v1::OldestLock;
 
-    use super::super::tests::{healthy, names, text};
+    use super::super::tests::{healthy, names, node, status, text};
+
+    #[test]
+    fn growth_that_needs_a_full_node_is_reported_as_waiting() {
+        let mut facts = healthy();
+        facts.nodes.extend([node(4), node(5)]);
+        facts.keyspaces[0].replicas = 5;
+        status(&mut facts, 5).read_only = true;
+        let (what, commands) = text(&facts, "under-replicated");
+        assert!(what.ends_with("waits for a node with disk space, and node 5 (127.0.0.1:7005) is full"), "{what}");
+        assert_eq!(commands[0], "kvctl node list");
+    }
 
     #[test]
     fn a_transaction_that_holds_locks_for_long_is_reported_with_the_reason() {

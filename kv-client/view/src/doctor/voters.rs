@@ -1,5 +1,5 @@
 //! Doctor rules for shards that tolerate fewer failures than their voters suggest: voters that have no data yet, and an
-//! unfinished change of voters (joint consensus).
+//! unfinished change of voters (joint consensus). Also notes a reduction of voters that waits for a node.
 //!
 //! Invariants: both states are part of every split or move for a moment, so one is reported only with a sign that it
 //! lasts.
@@ -12,7 +12,7 @@ use kv_proto::pb::admin::v1::ShardListing;
 
 use super::shards::AffectedShards;
 use super::{ClusterState, Finding, Severity, finding};
-use crate::shards::{empty_voters, is_joint, needs_empty_voter};
+use crate::shards::{empty_voters, is_catalog, is_joint, needs_empty_voter, voter_nodes};
 
 /// A replica usually gets its data sooner after a split.
 const SPLIT_GRACE_MS: u64 = 10_000;
@@ -44,7 +44,43 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let empty = empty.iter().map(|((nodes, blocks_writes), shards)| {
         empty_finding(cluster, nodes, *blocks_writes, &AffectedShards::new(shards))
     });
-    empty.chain((!joint.is_empty()).then(|| joint_finding(&AffectedShards::new(&joint)))).collect()
+    let joint = (!joint.is_empty()).then(|| joint_finding(&AffectedShards::new(&joint)));
+    empty.chain(joint).chain(waiting_reductions(cluster)).collect()
+}
+
+/// Notes the shards that keep surplus voters after an update of their keyspace's replicas, while a voter is down or sick.
+fn waiting_reductions(cluster: &ClusterState<'_>) -> Vec<Finding> {
+    let mut waiting: BTreeMap<(Vec<u64>, usize), Vec<&ShardListing>> = BTreeMap::new();
+    for listing in &cluster.facts.shards {
+        let Some(shard) = &listing.shard else { continue };
+        let mut nodes = voter_nodes(listing);
+        let wanted = shard.voters as usize;
+        // The controller keeps the voters that an operator has chosen.
+        let has_surplus = wanted != 0 && !shard.fewer_voters && nodes.len() > wanted && !is_catalog(listing);
+        if !has_surplus || cluster.has_running_action(shard.shard_id) || cluster.is_unavailable(listing) {
+            continue;
+        }
+        nodes.retain(|node| !cluster.is_alive(*node) || cluster.assessment.node(*node).sickness().is_some());
+        nodes.sort_unstable();
+        if !nodes.is_empty() {
+            waiting.entry((nodes, wanted)).or_default().push(listing);
+        }
+    }
+    let findings = waiting.iter().map(|((nodes, wanted), listings)| {
+        let shards = AffectedShards::new(listings);
+        let what = format!(
+            "{} {} more voters than the configured {wanted}: the reduction waits for {}, because the remaining voters \
+             must be healthy and spread over the zones",
+            shards.title,
+            shards.verbs.0,
+            cluster.names(nodes)
+        );
+        finding(Severity::Note, "voters-surplus", shards.subject(), what).help(
+            "the reduction continues once the nodes recover or are replaced",
+            format!("kvctl shard describe {}", shards.first()),
+        )
+    });
+    findings.collect()
 }
 
 fn empty_finding(cluster: &ClusterState<'_>, nodes: &[u64], blocks_writes: bool, shards: &AffectedShards) -> Finding {
@@ -129,6 +165,19 @@ mod tests {
         facts.earlier = facts.shards.clone();
         assert_eq!(crate::shards::state(&facts.shards[1]), "no quorum");
         assert!(names(&facts).iter().any(|name| name == "critical voters-empty shard 3"));
+    }
+
+    #[test]
+    fn a_reduction_that_waits_for_a_node_is_noted() {
+        let mut facts = healthy();
+        let is_noted = |facts: &Facts| names(facts).iter().any(|name| name == "note voters-surplus shard 3");
+        facts.shards[1].shard.as_mut().unwrap().voters = 1;
+        assert!(!is_noted(&facts));
+        kill(&mut facts, 3);
+        assert!(is_noted(&facts));
+        assert!(text(&facts, "voters-surplus").0.contains("waits for node 3"));
+        facts.shards[1].shard.as_mut().unwrap().voters = 0;
+        assert!(!is_noted(&facts), "an operator has chosen the voters");
     }
 
     #[test]
