@@ -4,6 +4,8 @@
 //! Not here: waiting for these changes (`action`), formatting (`shard_view`), shard load (`shard_top`),
 //! consistency checks (`shard_check`).
 
+use std::time::Duration;
+
 use clap::Subcommand;
 use kv_client::Admin;
 use kv_client::latest::Latest;
@@ -23,6 +25,9 @@ use crate::commands::cluster::shard_view;
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
 use crate::io::style::Tone;
+
+/// The longest that the check of a move's target may delay the move.
+const TARGET_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Subcommands of `shard`.
 #[derive(Clone, Debug, Subcommand)]
@@ -255,6 +260,17 @@ impl Context {
         Ok(Exit::Ok)
     }
 
+    /// Returns a note if the target of a move reports that it is out of service. A failed check returns none.
+    async fn describe_sick_target(&self, node: u64) -> Option<String> {
+        let members = tokio::time::timeout(TARGET_CHECK_TIMEOUT, self.members()).await.ok()?.ok()?;
+        let status =
+            members.iter().filter_map(|member| member.status.as_ref()).find(|status| status.node_id == node)?;
+        let cause = status.unfitness?.cause();
+        cause.is_out_of_service().then(|| {
+            format!("node {node} is sick: {}. The move waits until it recovers; see kvctl doctor", cause.description())
+        })
+    }
+
     /// Submits a replica change. Returns a description for messages, and the action that the cluster started.
     async fn change_replicas(
         &self,
@@ -269,10 +285,14 @@ impl Context {
                 let to_node_id = *to;
                 let request = MoveReplicaRequest { shard_id, from_node_id, to_node_id, epoch };
                 let doing = format!("move shard {shard} from node {from} to node {to}");
+                let sick_target = self.describe_sick_target(to_node_id).await;
                 let result = self
                     .submit_change(trial, &doing, admin.move_replica(request))
                     .await
                     .map(|response| response.action);
+                if let Some(note) = sick_target.filter(|_| result.is_ok()) {
+                    self.output.note(&note);
+                }
                 (doing, result)
             }
             ShardCommand::AddLearner { shard, node, .. } => {
