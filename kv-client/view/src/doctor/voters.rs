@@ -48,7 +48,7 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     empty.chain(joint).chain(waiting_reductions(cluster)).collect()
 }
 
-/// Notes the shards that keep surplus voters after an update of their keyspace's replicas, while a voter is down or sick.
+/// Notes the shards that keep surplus voters after a reduction of their replicas, while a voter is down or sick.
 fn waiting_reductions(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let mut waiting: BTreeMap<(Vec<u64>, usize), Vec<&ShardListing>> = BTreeMap::new();
     for listing in &cluster.facts.shards {
