@@ -1,14 +1,16 @@
 //! This node's copy of the newest known catalog (the cluster metadata), cached in a file across restarts.
 //!
 //! Invariants: the view never returns to an older version. The file is written before the view is published, so after a
-//! crash the node's view is at least as new as any that it has acted on.
+//! crash the node's view is at least as new as any that it has acted on. The exception is a hung disk, which must not keep
+//! routes and revoked permissions from the node's clients: the view is then ahead of the file, and whatever must survive a
+//! crash goes by [`CurrentCatalog::saved_version`].
 //!
 //! Not here: fetching newer catalogs (`node::follow`), finding nodes whose address changed
 //! (`cluster::membership::members`).
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use kv_node_base::data_path::DataPath;
@@ -25,18 +27,24 @@ use super::difference::{self, ChangeHistory, EncodedCatalog};
 use super::records::RecordKey;
 use super::split_children::SplitChild;
 use super::view::{CatalogView, ViewError};
+use kv_raft::blocking::{BlockingTask, spawn_blocking};
 use kv_raft::failpoint;
 
 /// Length of the checksum before the records.
 const CHECKSUM_BYTES: usize = 4;
+
+/// A write of the cache file that has started and has not been seen to end.
+type RunningWrite = Option<BlockingTask<Result<(), IdentityError>>>;
 
 /// The node's shared catalog view and its cache file.
 pub struct CurrentCatalog {
     view: Arc<ArcSwap<CatalogView>>,
     version: watch::Sender<u64>,
     file: CacheFile,
-    /// Serializes the publication of new versions.
-    publishing: tokio::sync::Mutex<()>,
+    /// Serializes the publication of new versions, and the writes of the file.
+    publishing: tokio::sync::Mutex<RunningWrite>,
+    saved_version: AtomicU64,
+    is_disk_hung: watch::Sender<bool>,
     /// The recent changes up to the current view. The lock also serializes read-modify-write updates of the view.
     history: parking_lot::Mutex<ChangeHistory>,
     is_stuck: AtomicBool,
@@ -59,11 +67,13 @@ enum PublishError {
     Stopped(#[from] tokio::task::JoinError),
 }
 
-/// A newer catalog that has been written to the cache file.
-struct SavedCatalog {
+/// A newer catalog, indexed and encoded.
+struct PreparedCatalog {
     view: CatalogView,
     changed: Vec<RecordKey>,
     checksum: u32,
+    /// The content of the cache file.
+    content: Vec<u8>,
 }
 
 impl CurrentCatalog {
@@ -81,12 +91,15 @@ impl CurrentCatalog {
         let (version, _) = watch::channel(view.version());
         let history = parking_lot::Mutex::new(ChangeHistory::none(view.version(), checksum));
         let has_keys = view.policies().tenants().any(|tenant| tenant.is_sealed && !tenant.is_erased);
+        let saved_version = AtomicU64::new(view.version());
         let view = Arc::new(ArcSwap::from_pointee(view));
         Ok(Self {
             view,
             version,
             file,
             publishing: tokio::sync::Mutex::default(),
+            saved_version,
+            is_disk_hung: watch::Sender::default(),
             history,
             is_stuck: AtomicBool::new(false),
             is_unverified: AtomicBool::new(has_keys),
@@ -101,9 +114,60 @@ impl CurrentCatalog {
 
     /// Rewrites the cache file with the active storage key.
     pub async fn reencrypt(&self) -> io::Result<()> {
-        let _alone = self.publishing.lock().await;
+        let mut running = self.publishing.lock().await;
         let file = self.file.clone();
-        kv_raft::blocking::spawn_blocking(move || file.reencrypt()).await?.map_err(io::Error::other)
+        write_in_turn(&mut running, move || file.reencrypt()).await?.map_err(io::Error::other)
+    }
+
+    /// Returns the version with which the node would restart. It is older than the view only after the disk has hung.
+    #[must_use]
+    pub fn saved_version(&self) -> u64 {
+        self.saved_version.load(Ordering::Acquire)
+    }
+
+    /// Sets whether newer catalogs are published without waiting for the file.
+    pub fn set_disk_hung(&self, is_hung: bool) {
+        self.is_disk_hung.send_replace(is_hung);
+    }
+
+    /// Saves a view that was published while the disk hung. Does nothing while the disk still hangs.
+    pub async fn save_published(&self) {
+        if self.saved_version() >= self.view.load().version() || *self.is_disk_hung.borrow() {
+            return;
+        }
+        let mut running = self.publishing.lock().await;
+        let view = self.load();
+        let saved = async {
+            let catalog = view.shared_catalog();
+            let encoded = spawn_blocking(move || file_content(&EncodedCatalog::new(Catalog::clone(&catalog))));
+            self.save(&mut running, &view, encoded.await?).await
+        };
+        match saved.await {
+            // Wake the subscribers that wait for the saved version.
+            Ok(()) => self.version.send_modify(|_| {}),
+            Err(error) => log::debug!(%error, "the published catalog is still not saved"),
+        }
+    }
+
+    /// Writes the file. Returns early if the disk hangs, and leaves the write in `running`.
+    async fn save(&self, running: &mut RunningWrite, view: &CatalogView, content: Vec<u8>) -> Result<(), PublishError> {
+        let (file, catalog) = (self.file.clone(), view.shared_catalog());
+        let write = write_in_turn(running, move || {
+            failpoint!("catalog.write");
+            file.write(&catalog, content)?;
+            failpoint!("catalog.written");
+            Ok(())
+        });
+        let mut is_hung = self.is_disk_hung.subscribe();
+        tokio::select! {
+            biased;
+            () = async { drop(is_hung.wait_for(|is_hung| *is_hung).await) } => {}
+            written = write => {
+                written??;
+                self.saved_version.store(view.version(), Ordering::Release);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the shared pointer to the newest view.
@@ -202,20 +266,22 @@ impl CurrentCatalog {
     where
         F: FnOnce(&Catalog) -> Option<EncodedCatalog> + Send + 'static,
     {
-        let _alone = self.publishing.lock().await;
+        let mut running = self.publishing.lock().await;
         let known = self.load();
-        let file = self.file.clone();
         if version <= known.version() {
             return Err(PublishError::Known);
         }
         kv_raft::stall_point!("catalog.write");
         // Encoding and indexing block too: their cost grows with the number of shards.
-        let saved = kv_raft::blocking::spawn_blocking(move || {
+        let prepared = spawn_blocking(move || {
             let newer = make(known.catalog()).ok_or(PublishError::DeltaMismatch)?;
-            save(&file, known.catalog(), newer)
+            prepare(known.catalog(), newer)
         });
-        let saved = saved.await.map_err(PublishError::from).and_then(|saved| saved);
-        let SavedCatalog { view, changed, checksum } = saved.inspect_err(|error| match error {
+        let saved = async {
+            let PreparedCatalog { view, changed, checksum, content } = prepared.await??;
+            self.save(&mut running, &view, content).await.map(|()| (view, changed, checksum))
+        };
+        let (view, changed, checksum) = saved.await.inspect_err(|error| match error {
             PublishError::Known | PublishError::DeltaMismatch => {
                 log::debug!(version, %error, "ignored a catalog update")
             }
@@ -240,15 +306,28 @@ impl CurrentCatalog {
     }
 }
 
-/// Writes a newer catalog to the file. Blocking.
-fn save(file: &CacheFile, known: &Catalog, newer: EncodedCatalog) -> Result<SavedCatalog, PublishError> {
-    let EncodedCatalog { catalog, bytes, checksum } = newer;
-    let changed = difference::compare(known, &catalog);
-    let view = CatalogView::new(catalog)?;
-    failpoint!("catalog.write");
-    file.write(view.catalog(), [&checksum.to_le_bytes(), bytes.as_slice()].concat())?;
-    failpoint!("catalog.written");
-    Ok(SavedCatalog { view, changed, checksum })
+/// Blocking.
+fn prepare(known: &Catalog, newer: EncodedCatalog) -> Result<PreparedCatalog, PublishError> {
+    let content = file_content(&newer);
+    let changed = difference::compare(known, &newer.catalog);
+    Ok(PreparedCatalog { view: CatalogView::new(newer.catalog)?, changed, checksum: newer.checksum, content })
+}
+
+fn file_content(encoded: &EncodedCatalog) -> Vec<u8> {
+    [&encoded.checksum.to_le_bytes(), encoded.bytes.as_slice()].concat()
+}
+
+/// Runs a write after the one in `running`, so that an abandoned write cannot replace a newer file.
+async fn write_in_turn(
+    running: &mut RunningWrite,
+    write: impl FnOnce() -> Result<(), IdentityError> + Send + 'static,
+) -> Result<Result<(), IdentityError>, tokio::task::JoinError> {
+    if let Some(abandoned) = running {
+        drop(abandoned.await);
+    }
+    let written = running.insert(spawn_blocking(write)).await;
+    *running = None;
+    written
 }
 
 fn decode(bytes: &[u8]) -> Result<(CatalogView, u32), String> {
@@ -291,6 +370,45 @@ mod tests {
         assert!(!current.publish(catalog(7)).await && current.is_stuck());
         std::fs::create_dir(missing).unwrap();
         assert!(current.publish(catalog(7)).await && !current.is_stuck());
+    }
+
+    /// Blocks each write until the sender sends or is dropped.
+    struct HungDisk(parking_lot::Mutex<std::sync::mpsc::Receiver<()>>);
+
+    impl CatalogCipher for HungDisk {
+        fn prepare(&self, _: &Catalog) -> io::Result<()> {
+            let _ = self.0.lock().recv();
+            Ok(())
+        }
+
+        fn encrypt(&self, content: Vec<u8>) -> io::Result<Vec<u8>> {
+            Ok(content)
+        }
+
+        fn decrypt(&self, file: Vec<u8>) -> io::Result<Vec<u8>> {
+            Ok(file)
+        }
+    }
+
+    #[tokio::test]
+    async fn a_hung_disk_delays_only_the_file_which_gets_the_newest_catalog_afterwards() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("catalog.bin");
+        let (recover, hung) = std::sync::mpsc::channel();
+        let current = CurrentCatalog::open_with(file.clone().into(), false, Arc::new(HungDisk(hung.into()))).unwrap();
+        let detect = async {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+            assert_eq!(current.load().version(), 0, "a disk that is only slow delays the view");
+            current.set_disk_hung(true);
+        };
+        assert!(tokio::join!(current.publish(catalog(7)), detect).0 && current.publish(catalog(8)).await);
+        current.save_published().await;
+        assert_eq!((current.load().version(), current.saved_version()), (8, 0));
+
+        drop(recover);
+        current.set_disk_hung(false);
+        current.save_published().await;
+        assert_eq!((current.saved_version(), CurrentCatalog::open(file, false).unwrap().load().version()), (8, 8));
     }
 
     fn with_shards(version: u64, shards: &[u64]) -> Catalog {

@@ -183,6 +183,10 @@ impl CatalogView {
         &self.catalog
     }
 
+    pub(super) fn shared_catalog(&self) -> Arc<Catalog> {
+        Arc::clone(&self.catalog)
+    }
+
     /// Returns the per-keyspace request policies.
     #[must_use]
     pub fn policies(&self) -> &Policies {

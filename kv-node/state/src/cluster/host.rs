@@ -252,7 +252,7 @@ impl Host {
         Ok(())
     }
 
-    /// Reconciles with every new view until cancelled.
+    /// Reconciles with every new view that is saved, until cancelled.
     pub async fn follow(&self, current: &CurrentCatalog, cancel: &CancellationToken) {
         let mut version = current.watch();
         let mut ranges = self.context.data().watch_ranges();
@@ -260,6 +260,13 @@ impl Host {
             version.mark_unchanged();
             ranges.mark_unchanged();
             let view = current.load();
+            // After a crash, an older catalog would destroy the replicas of this one, or create those that it has removed.
+            if view.version() > current.saved_version() {
+                if !matches!(cancel.run_until_cancelled(version.changed()).await, Some(Ok(()))) {
+                    return;
+                }
+                continue;
+            }
             let (level, next) = view.feature_levels();
             if self.context.follow_level(level, next).await.is_err() {
                 // The storage failure is reported to the node's main task separately.

@@ -20,7 +20,9 @@ pub(super) async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let transport = shared.host.context().transport();
     let mut changes = transport.watch_fitness();
     loop {
-        let check = check(transport.fitness(shared.node()), &shared.config);
+        let fitness = transport.fitness(shared.node());
+        shared.current.set_disk_hung(fitness.cause == Some(UnfitCause::HungDisk));
+        let check = check(fitness, &shared.config);
         shared.host.set_fitness(match &check {
             Check::Passed => None,
             Check::Warned(why) | Check::Failed(why) => Some(why.clone()),

@@ -176,6 +176,7 @@ pub async fn follow_leaders(shared: Arc<NodeShared>, cancel: CancellationToken) 
         shared.current.set_verified();
     }
     while cancel.run_until_cancelled(ticks::sleep(GOSSIP_INTERVAL)).await.is_some() {
+        cancel.run_until_cancelled(shared.current.save_published()).await;
         shared.host.note_leaders();
         shared.readiness.set("content", content(&shared));
         if shared.view.load().was_recovered() {

@@ -68,7 +68,8 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         clock_offset_ms: furthest_clock(&peers),
         may_lead: may_not_lead.is_none(),
         may_not_lead_reason: may_not_lead.unwrap_or_default(),
-        catalog_version: view.version(),
+        // Other nodes rely on this version after a crash of this one.
+        catalog_version: view.version().min(shared.current.saved_version()),
         peers: peers
             .iter()
             .map(|peer| peer_status(peer, transport.fitness_report(peer.node), &shared.config))

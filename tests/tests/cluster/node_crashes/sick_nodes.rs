@@ -11,7 +11,7 @@ use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::{Consistency, GetRequest, ReadOptions, RequestHeader, StartWatch, WatchRequest, WatchResponse};
 use kv_resp::Reply;
-use kv_tests::clients::admin::with_change_timeout;
+use kv_tests::clients::admin::{Admin, with_change_timeout};
 use kv_tests::clients::{kvctl, raw};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -206,7 +206,19 @@ async fn a_node_whose_disk_hangs_forwards_the_requests_and_watches_of_all_ports(
     let disk = BadDisk::new(directory.path())?;
     let site = Site::start(Settings::default(), Some(&disk)).await?;
     site.check_service(&[SICK, FOLLOWER, GATEWAY], || disk.hang_syncs()).await?;
+
+    // The node follows a catalog that it cannot save, and saves it once its disk works.
+    let [sick, follower] = [SICK, FOLLOWER].map(|node| [site.cluster.node(node).address()]);
+    kvctl::expect(&follower, &["keyspace", "create", "later", "--shards=1"], 0).await?;
+    let put = || kvctl::expect(&sick, &["-k", "later", "put", "key", "value"], 0);
+    wait::until("the sick node to serve a new keyspace", HANG_TIMEOUT, put).await?;
     disk.disarm()?;
+    let newest = Admin::to(&follower[0]).await?.node_status().await?.catalog_version;
+    wait::until("the recovered node to save the catalog", HANG_TIMEOUT, || async {
+        ensure!(Admin::to(&sick[0]).await?.node_status().await?.catalog_version >= newest);
+        Ok(())
+    })
+    .await?;
     site.finish().await
 }
 
