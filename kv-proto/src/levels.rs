@@ -186,6 +186,9 @@ pub const FIRST_GENERATIONS: u32 = 30;
 /// An etcd write may have a session, which stores its reply for retries.
 pub const ETCD_SESSIONS: u32 = 31;
 
+/// An existing keyspace can be added to a tenant. An earlier build would report such an update as applied.
+pub const ADDED_TENANTS: u32 = 31;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -209,6 +212,7 @@ const _: () = assert!(
     RETAINED_SNAPSHOT_PINS <= NEWEST && REDIS_FENCES <= NEWEST && CURSOR_ORIGINS <= NEWEST && SCRIPT_QUOTAS <= NEWEST
 );
 const _: () = assert!(NAMED_JOIN_TOKENS <= NEWEST && FIRST_GENERATIONS <= NEWEST && ETCD_SESSIONS <= NEWEST);
+const _: () = assert!(ADDED_TENANTS <= NEWEST);
 const _: () = assert!(HISTORY <= NEWEST && QUERY_STATS <= NEWEST && TRANSIENT_REDIS_REFUSALS <= NEWEST);
 const _: () = assert!(BLOB_FILES <= NEWEST && RANGE_TOMBSTONES <= NEWEST && INGESTION <= NEWEST && PATCHES <= NEWEST);
 const _: () = assert!(REDIS_KEYSPACES <= NEWEST && SNAPSHOT_RELEASE <= NEWEST && MERGED_CHANGE_BUFFERS <= NEWEST);

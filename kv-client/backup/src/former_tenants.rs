@@ -67,7 +67,7 @@ pub(crate) async fn choose(
         (&read, tenants)
     };
     tenants.retain(|tenant| !tenant.is_erased);
-    for Source { last, from, to: name, .. } in created {
+    for Source { last, to: name, .. } in created {
         let why = match users.tenant_of(last) {
             Some(former) if tenants.iter().any(|tenant| tenant.name == former) => {
                 chosen.insert((*name).to_owned(), former.to_owned());
@@ -80,15 +80,9 @@ pub(crate) async fn choose(
                 "the backup does not show whether it had a tenant (`backup create --users` records that)".to_owned()
             }
         };
-        let kind = match (last.settings.is_etcd, last.settings.is_range) {
-            (true, _) => " --etcd",
-            (false, true) => " --range",
-            (false, false) => "",
-        };
         warnings.push(format!(
-            "keyspace {name} gets no tenant and no quota, because {why}. To give it a tenant, delete it before clients \
-             write to it, run `kvctl keyspace create {name}{kind} --tenant TENANT`, and repeat the restore with \
-             --only {from}"
+            "keyspace {name} gets no tenant and no quota, because {why}. To give it a tenant, run `kvctl keyspace \
+             update {name} --tenant TENANT`"
         ));
     }
     Ok(chosen)

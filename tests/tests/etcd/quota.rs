@@ -42,7 +42,9 @@ async fn await_versions(etcd: &EtcdClient, versions: i64) -> Result<()> {
 async fn every_node_accepts_writes_right_after_the_runbook_for_a_full_store() -> Result<()> {
     let cluster = Cluster::start(one_node().nodes(3)).await?;
     run(&cluster, "tenant create shop", 0).await?;
-    let etcd = create(&cluster, "--tenant shop").await?;
+    let etcd = create(&cluster, "--retention 1h").await?;
+    // The quota also applies to a store that gets its tenant later.
+    run(&cluster, "keyspace update store --tenant shop", 0).await?;
     let members = [etcd.clone(), connect(&cluster, 2).await?, connect(&cluster, 3).await?];
     rewrite(&etcd, 1).await?;
     await_versions(&etcd, 1).await?;

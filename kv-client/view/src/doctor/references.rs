@@ -32,7 +32,10 @@ pub(super) fn orphaned_keyspace(name: &str) -> Finding {
     let copy = format!("kvctl -k {name} export - | kvctl -k NEW import - --format jsonl");
     finding(Severity::Critical, "keyspace-tenant-missing", format!("keyspace {name}"), what)
         .help("make it a keyspace without a tenant", format!("kvctl keyspace update {name} --detach-tenant"))
-        .help("then, if its keys need a tenant, create another keyspace", "kvctl keyspace create NEW --tenant TENANT")
+        .help(
+            "then, if its keys need an encrypted tenant, create another keyspace",
+            "kvctl keyspace create NEW --tenant TENANT",
+        )
         .help("copy the keys there", copy)
         .help("and delete the keyspace", format!("kvctl keyspace delete {name}"))
 }

@@ -291,7 +291,8 @@ impl AdminService for AdminApi {
             let view = self.shared.view.load_full();
             let update = request.get_ref();
             let checked = keyspaces::check_update(view.keyspace(&update.name), update)
-                .and_then(|()| keyspaces::check_fast_failover(&view, update.fast_failover));
+                .and_then(|()| keyspaces::check_fast_failover(&view, update.fast_failover))
+                .and_then(|()| keyspaces::check_added_tenant(&view, update.tenant.as_deref()));
             self.audit_refusal(&request, checked).await?;
         }
         let decide = |records: &Records, message: &UpdateKeyspaceRequest| {

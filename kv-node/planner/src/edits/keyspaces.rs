@@ -7,6 +7,7 @@ mod etcd;
 mod failover;
 mod identity;
 mod replicas;
+mod tenant;
 
 use bytes::Bytes;
 use kv_node_base::refusals::refused;
@@ -31,6 +32,7 @@ pub use self::failover::check_fast_failover;
 pub use self::identity::check_identity;
 pub use self::restored::start_generations;
 pub use self::settings_check::{check_create, check_request, check_update};
+pub use self::tenant::check_added_tenant;
 use super::backups::initial_retention_seconds;
 use super::bootstrap::{DEFAULT_NAME, SYSTEM_NAME};
 use super::named_records::ready;
@@ -136,6 +138,9 @@ pub fn update(
     let mut change = Change::default();
     if request.detach_tenant() {
         tenants::detach(records, &mut keyspace, &mut change)?;
+    }
+    if let Some(name) = &request.tenant {
+        tenant::add(records, name, &mut keyspace)?;
     }
     if request.audit != 0 {
         keyspace.audit = request.audit;

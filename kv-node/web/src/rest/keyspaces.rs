@@ -61,6 +61,8 @@ inputs! {
         leader_zones: Option<Vec<String>>,
         /// Voters per shard: 1, 3, 5 or 7. The cluster adds or removes replicas in the background.
         replicas: Option<u32>,
+        /// Adds a keyspace that has no tenant to this one, which must not be encrypted.
+        tenant: Option<String>,
         /// The only setting of the keyspace `system` that can change.
         fast_failover: Option<bool>,
         /// Refuses the request if the keyspace of this name has another id, as after it was created again.
@@ -169,6 +171,7 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         split_bytes,
         leader_zones,
         replicas,
+        tenant,
         fast_failover,
         keyspace_id,
         generation,
@@ -190,6 +193,7 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         split_bytes,
         leader_zones,
         replicas,
+        tenant,
         fast_failover,
         keyspace_id,
         generation,

@@ -70,6 +70,10 @@ impl Planner<'_> {
         if change.changed.flag("etcd") {
             self.check_new_etcd_keyspace(id, declared);
         }
+        if id.0 == Kind::Keyspace && change.action == Action::Update && self.has_encrypted_tenant(&change.changed) {
+            let why = "an existing keyspace cannot get an encrypted tenant: create another keyspace, and copy the keys";
+            self.problems.push(self.manifest.problem(id, "tenant", why));
+        }
         if let Some(name) = change.changed.text("etcd_keyspace").filter(|name| !name.is_empty()) {
             self.check_users_etcd_keyspace(id, name);
         }
@@ -77,10 +81,15 @@ impl Planner<'_> {
         Some(change)
     }
 
+    /// Tenants are planned before keyspaces, so this includes a tenant that the file creates.
+    fn has_encrypted_tenant(&self, keyspace: &Fields) -> bool {
+        let tenant = (Kind::Tenant, keyspace.text("tenant").unwrap_or_default().to_owned());
+        self.after.get(&tenant).is_some_and(|tenant| tenant.flag("encrypted"))
+    }
+
     /// Checks the fields that the dry run of the creation does not see.
     fn check_new_etcd_keyspace(&mut self, id: &ObjectId, declared: &Fields) {
-        let tenant = (Kind::Tenant, declared.text("tenant").unwrap_or_default().to_owned());
-        let is_encrypted = self.after.get(&tenant).is_some_and(|tenant| tenant.flag("encrypted"));
+        let is_encrypted = self.has_encrypted_tenant(declared);
         let one_shard = "an etcd keyspace has one shard: remove this field";
         let rules = [
             (declared.number("retention") == Some(0), "retention", "an etcd keyspace needs history: set at least 1s"),
@@ -109,11 +118,16 @@ impl Planner<'_> {
             match (id.0.mutability(field), before.0.get(field)) {
                 (_, Some(current)) if current == value => {}
                 (Mutability::Initial, _) => {}
-                (Mutability::Fixed, Some(current)) => {
+                (Mutability::FixedOnceSet, Some(_)) if before.text(field) == Some("") => {
+                    changed.0.insert(field, value.clone());
+                }
+                (Mutability::Fixed | Mutability::FixedOnceSet, Some(current)) => {
                     let why = format!("is {current} and cannot change to {value}: create another {}", id.0.noun());
                     self.problems.push(self.manifest.problem(id, field, why));
                 }
-                (Mutability::Fixed | Mutability::Mutable, _) => drop(changed.0.insert(field, value.clone())),
+                (Mutability::Fixed | Mutability::FixedOnceSet | Mutability::Mutable, _) => {
+                    drop(changed.0.insert(field, value.clone()))
+                }
             }
         }
         (!changed.0.is_empty()).then(|| Change::new(Action::Update, id, before.clone(), changed))

@@ -75,6 +75,7 @@ pub(super) fn update_keyspace(change: &Change) -> UpdateKeyspaceRequest {
         retention_seconds: fields.number("retention"),
         fast_failover: fast_failover(fields),
         replicas: replicas(fields).filter(|_| change.action == Action::Update),
+        tenant: fields.text("tenant").filter(|_| change.action == Action::Update).map(str::to_owned),
         ..UpdateKeyspaceRequest::default()
     }
 }

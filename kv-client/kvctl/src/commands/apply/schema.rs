@@ -13,7 +13,7 @@ use kv_syntax::tree::{Content, Node};
 use kv_view::access::parse_grant;
 
 use self::FieldType::{Choice, Count, Duration, Flag, Grants, Names, Rate, Size, SplitSize, Text, TimeOfDay, Zones};
-use self::Mutability::{Fixed, Initial, Mutable};
+use self::Mutability::{Fixed, FixedOnceSet, Initial, Mutable};
 use super::value::{Permission, Value};
 use crate::commands::backup::{schedule, target};
 
@@ -42,6 +42,8 @@ pub(super) enum Mutability {
     Mutable,
     /// Set at creation. Another value is an error.
     Fixed,
+    /// A text that can be set while it is empty. Afterwards, another value is an error.
+    FixedOnceSet,
     /// Used at creation, and ignored afterwards.
     Initial,
 }
@@ -96,7 +98,7 @@ impl Kind {
                 ("kind", Choice(&["hash", "range"]), Fixed),
                 ("etcd", Flag, Fixed),
                 ("replicas", Choice(&["1", "3", "5", "7"]), Mutable),
-                ("tenant", Text, Fixed),
+                ("tenant", Text, FixedOnceSet),
                 ("shards", Count, Initial),
                 ("split_keys", Names, Initial),
                 ("retention", Duration, Mutable),

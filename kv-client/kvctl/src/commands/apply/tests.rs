@@ -219,3 +219,13 @@ fn a_file_with_the_maximum_of_users_and_roles_is_planned() {
     assert_eq!(outcome("{}", file.as_str(), true).lines().count(), 40_000);
     assert_eq!(outcome(&file, file.as_str(), true), "");
 }
+
+#[test]
+fn a_keyspace_without_a_tenant_can_get_one_that_is_not_encrypted() {
+    let cluster =
+        "{tenants: {t: {}, u: {}, e: {encrypted: true}}, keyspaces: {free: {tenant: ''}, owned: {tenant: u}}}";
+    let added = outcome(cluster, "keyspaces: {free: {tenant: t}}", false);
+    assert!(added.starts_with("~ keyspace free\n    tenant: "), "{added}");
+    assert!(outcome(cluster, "keyspaces: {free: {tenant: e}}", false).contains("cannot get an encrypted tenant"));
+    assert!(outcome(cluster, "keyspaces: {owned: {tenant: t}}", false).contains("is u and cannot change to t"));
+}

@@ -4,7 +4,7 @@
 
 use kv_client::Admin;
 use kv_client::latest::{Latest, ServiceError};
-use kv_proto::levels::{CALLER_RATE_LIMITS, ETCD, FAST_FAILOVER, USER_ETCD_KEYSPACES};
+use kv_proto::levels::{ADDED_TENANTS, CALLER_RATE_LIMITS, ETCD, FAST_FAILOVER, USER_ETCD_KEYSPACES};
 use kv_proto::pb::admin::v1::{BackupSchedule, CreateBackupScheduleRequest};
 use kv_proto::timestamp::now_ms;
 
@@ -15,7 +15,7 @@ use super::requests;
 use super::schema::{Kind, ObjectId};
 use super::state::ClusterState;
 use super::value::Value;
-use crate::commands::cluster::keyspace::{failover, replicas};
+use crate::commands::cluster::keyspace::{failover, replicas, tenant};
 use crate::commands::security::user::{ETCD_KEYSPACES, RATE_LIMITS};
 use crate::io::exit::{Explain as _, Failure, upgrade_needed};
 
@@ -69,8 +69,17 @@ pub(super) async fn rehearse(
                 }
                 created.err()
             }
+            (Kind::Keyspace, Action::Update) if change.changed.has("tenant") && state.feature_level < ADDED_TENANTS => {
+                problems.push(manifest.problem(&change.id, "tenant", tenant::unsupported()));
+                None
+            }
             (Kind::Keyspace, Action::Update) => {
-                let request = requests::update_keyspace(change);
+                let mut request = requests::update_keyspace(change);
+                // The planner has checked a tenant that is new or encrypted.
+                let is_plain = |name: &String| {
+                    state.objects.get(&(Kind::Tenant, name.clone())).is_some_and(|tenant| !tenant.flag("encrypted"))
+                };
+                request.tenant = request.tenant.filter(is_plain);
                 let voters = request.replicas;
                 let updated = dry_run.update_keyspace(request).await;
                 if updated.as_ref().is_ok_and(|updated| replicas::is_ignored(voters, updated.keyspace.as_ref())) {

@@ -8,6 +8,7 @@ mod etcd_store;
 pub(crate) mod failover;
 pub(crate) mod identity;
 pub(crate) mod replicas;
+pub(crate) mod tenant;
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -101,6 +102,9 @@ pub(crate) struct KeyspaceChanges {
     /// Replace a crashed leader at once, at the cost of slower lease reads: on or off
     #[arg(long, value_name = "MODE", hide_possible_values = true)]
     fast_failover: Option<FastFailoverArg>,
+    /// Add a keyspace that has no tenant to this one, which must not be encrypted
+    #[arg(long, value_name = "TENANT", conflicts_with = "detach_tenant")]
+    tenant: Option<String>,
     /// Remove the keyspace from a tenant that was deleted, as `kvctl doctor` advises
     #[arg(long)]
     detach_tenant: bool,
@@ -130,6 +134,7 @@ impl KeyspaceChanges {
             retention_seconds: self.retention.map(|retention| retention.as_secs()),
             fast_failover: self.fast_failover.map(FastFailoverArg::is_on),
             replicas: self.replicas,
+            tenant: self.tenant.clone(),
             detach_tenant: self.detach_tenant.then_some(true),
             ..UpdateKeyspaceRequest::default()
         }
@@ -180,7 +185,7 @@ pub(crate) struct CreateArgs {
     /// How long to keep overwritten versions for snapshot reads and resumed watches
     #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = seconds)]
     retention: Duration,
-    /// The owning tenant, whose quotas and encryption apply; cannot be changed later
+    /// The owning tenant, whose quotas and encryption apply; an encrypted one cannot be added later
     #[arg(long, value_name = "TENANT")]
     tenant: Option<String>,
     /// Which key accesses go to the audit log: writes, all or off
@@ -263,6 +268,8 @@ impl Context {
         let name = values::show(request.name.as_bytes());
         let fast_failover = request.fast_failover;
         self.check_failover_level(fast_failover).await?;
+        let adds_tenant = request.tenant.is_some();
+        self.check_tenant_level(adds_tenant).await?;
         let seen = self.keyspace_identity(&request.name).await?;
         let request = request.bound_to(seen);
         let losses = self.update_losses(&request).await?;
@@ -276,6 +283,7 @@ impl Context {
             let why = format!("keyspace {name} keeps its tenant, because a node's build lacks --detach-tenant");
             return Err(Failure::no("REFUSED", why).advise("upgrade all nodes, and repeat the command"));
         }
+        tenant::check_applied(adds_tenant, changed.keyspace.as_ref())?;
         failover::check_applied(fast_failover, changed.keyspace.as_ref())?;
         self.note_blocked_database(changed.keyspace.as_ref());
         self.note_empty_zones(&zones).await;

@@ -23,7 +23,7 @@ pub(crate) enum TenantCommand {
     /// List tenants, their usage, and the kept keys of deleted ones
     #[command(visible_alias = "ls")]
     List,
-    /// Create a tenant; add keyspaces to it with `keyspace create --tenant`
+    /// Create a tenant; add keyspaces to it with `keyspace create --tenant` or `keyspace update --tenant`
     Create {
         /// Tenant name
         name: String,

@@ -7,7 +7,7 @@ use kv_node_catalog::change::Change;
 use kv_node_catalog::records::{Record, RecordKey, Records, runs};
 use kv_node_catalog::references::{ReferenceError, enforce};
 use kv_proto::errors::ServiceError;
-use kv_proto::levels::NEWEST;
+use kv_proto::levels::{ADDED_TENANTS, NEWEST};
 use kv_proto::pb::access::v1::{NamedGrant, SaveRoleRequest, SaveTenantRequest, SaveUserRequest, Verb};
 use kv_proto::pb::admin::v1::{
     AddLearnerRequest, CreateKeyspaceRequest, KeyspaceState, MergeShardsRequest, Shard, UpdateKeyspaceRequest,
@@ -73,6 +73,10 @@ fn update(records: &Records, name: &str, request: UpdateKeyspaceRequest) -> Plan
     Ok(keyspaces::update(records, &UpdateKeyspaceRequest { name: name.into(), ..request }, NOW_MS)?.0)
 }
 
+fn add_tenant(records: &Records, name: &str, tenant: &str) -> Plan {
+    update(records, name, UpdateKeyspaceRequest { tenant: Some(tenant.into()), ..Default::default() })
+}
+
 fn pick<T>(random: &mut StdRng, mut among: impl ExactSizeIterator<Item = T>) -> Option<T> {
     let index = random.random_range(0..among.len().max(1));
     among.nth(index)
@@ -91,7 +95,7 @@ fn random_edit(records: &Records, random: &mut StdRng) -> Option<Change> {
         1 => tenants::add_key(records, tenant_id, random.random(), false).map(|(change, _)| change),
         2 => tenants::erase(records, name).map(|(change, _)| change),
         3 | 4 => tenants::delete(records, name).map(|(change, _)| change),
-        5 | 6 => keyspace_of(records, name, other),
+        5 | 6 => keyspace_of(records, name, other).or_else(|_| add_tenant(records, name, other)),
         7 => keyspace(records, &etcd(name.into())),
         8 => {
             let staging = etcd(format!("{other}-staging"));
@@ -287,4 +291,24 @@ fn a_deleted_tenant_returns_only_after_its_keyspace_was_detached() {
     assert!(dangling(&records).is_empty());
     apply(&mut records, |records| tenant(records, "acme", true));
     assert_eq!((records.keyspaces[&2].tenant_id, records.tenants[&1].is_deleted), (0, false));
+}
+
+#[test]
+fn only_a_keyspace_without_a_tenant_gets_one_and_never_an_encrypted_one() {
+    let mut records = with_references();
+    apply(&mut records, |records| keyspace_of(records, "other", ""));
+    apply(&mut records, |records| tenant(records, "shop", false));
+    let refusal =
+        |records: &Records, name: &str, tenant: &str| add_tenant(records, name, tenant).unwrap_err().to_string();
+    assert!(refusal(&records, "other", "acme").contains("is encrypted"));
+    assert!(refusal(&records, "other", "").contains("must name a tenant"));
+    assert!(refusal(&records, "default", "shop").contains("already belongs to tenant \"acme\""));
+    assert!(matches!(add_tenant(&records, "other", "missing"), Err(ServiceError::NotFound { .. })));
+    let mut old = records.clone();
+    old.cluster.as_mut().unwrap().feature_level = ADDED_TENANTS - 1;
+    assert!(refusal(&old, "other", "shop").contains("kvctl upgrade finish"));
+
+    apply(&mut records, |records| add_tenant(records, "other", "shop"));
+    assert!(add_tenant(&records, "other", "shop").unwrap().is_empty(), "a repetition changes nothing");
+    assert!(tenants::delete(&records, "shop").unwrap_err().to_string().contains("still has keyspaces: other"));
 }
