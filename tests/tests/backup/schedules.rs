@@ -54,7 +54,7 @@ async fn scheduled_backups_of_a_secure_cluster_continue_after_a_leader_crash() -
         ..BackupSchedule::default()
     };
     let target = schedule.target.clone();
-    let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
+    let request = CreateBackupScheduleRequest { schedule: Some(schedule), replace: false };
     cluster.admin().await?.service().create_backup_schedule(with_change_timeout(request)).await?;
     wait::until("the first backup", WAIT_TIMEOUT, || async {
         let state = state(&cluster, "often").await?;
@@ -154,7 +154,7 @@ async fn a_schedule_that_names_a_deleted_keyspace_backs_up_and_archives_the_othe
         archive: true,
         ..BackupSchedule::default()
     };
-    let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
+    let request = CreateBackupScheduleRequest { schedule: Some(schedule), replace: false };
     cluster.admin().await?.service().create_backup_schedule(with_change_timeout(request)).await?;
     // The first backup waits for the archive's first segments, so the deletion and the restart come before it.
     kvctl::expect(&endpoints, &["keyspace", "delete", "scratch", "--yes"], 0).await?;
@@ -195,7 +195,7 @@ async fn create_idle(cluster: &Cluster, name: &str, target: &std::path::Path, by
         bytes_per_second,
         ..BackupSchedule::default()
     };
-    let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
+    let request = CreateBackupScheduleRequest { schedule: Some(schedule), replace: false };
     cluster.admin().await?.service().create_backup_schedule(with_change_timeout(request)).await?;
     Ok(first_ms)
 }

@@ -39,7 +39,7 @@ async fn a_malformed_store_address_or_variable_is_refused_by_name() -> Result<()
     }
     let target = "s3://my backups/p".to_owned();
     let schedule = BackupSchedule { name: "nightly".into(), target, every_seconds: 3600, ..BackupSchedule::default() };
-    let request = with_change_timeout(CreateBackupScheduleRequest { schedule: Some(schedule) });
+    let request = with_change_timeout(CreateBackupScheduleRequest { schedule: Some(schedule), replace: false });
     let refused = cluster.admin().await?.service().create_backup_schedule(request).await.err();
     let refused = refused.context("the node accepted the schedule")?;
     ensure!(refused.code() == tonic::Code::InvalidArgument, "{refused:?}");

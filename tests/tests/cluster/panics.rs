@@ -234,7 +234,10 @@ async fn jobs(cluster: &Cluster, directory: &str) -> Result<()> {
         let target = format!("{directory}/{name}");
         let schedule = BackupSchedule { name: name.into(), target, every_seconds: 3600, archive, ..Default::default() };
         admin
-            .create_backup_schedule(with_change_timeout(CreateBackupScheduleRequest { schedule: Some(schedule) }))
+            .create_backup_schedule(with_change_timeout(CreateBackupScheduleRequest {
+                schedule: Some(schedule),
+                replace: false,
+            }))
             .await?;
     }
     wait::until("one schedule to fail and the other to succeed", HANG_TIMEOUT, || async {

@@ -84,6 +84,8 @@ async fn every_kind_is_created_updated_and_pruned_idempotently() -> Result<()> {
         backup_schedules:
           nightly: {target: /mnt/backups/b, every: 2d, at: '4:05', full_every: 4d, users: true, rate: 1MiB}";
     site.converge(updates, &[], 6).await?;
+    let audit = kvctl::expect(&site.cluster.endpoints(), &["-o", "json", "audit", "query"], 0).await?.stdout;
+    ensure!(audit.contains("replace=true") && !audit.contains("DeleteBackupSchedule"), "not one edit: {audit}");
 
     let empty = "{settings: {}, tenants: {}, keyspaces: {}, roles: {}, users: {}, backup_schedules: {}}";
     ensure!(site.apply(empty, &[], 0).await? == UNCHANGED);

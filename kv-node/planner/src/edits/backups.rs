@@ -1,4 +1,4 @@
-//! Catalog edits that create and delete backup schedules and record the results of their runs.
+//! Catalog edits that create, replace and delete backup schedules and record the results of their runs.
 //!
 //! Not here: deciding when a backup is due (`backups`).
 
@@ -33,6 +33,24 @@ pub fn create(
     schedule: &BackupSchedule,
     now_ms: u64,
 ) -> Result<(Change, BackupSchedule), ServiceError> {
+    add(records, schedule, None, now_ms)
+}
+
+/// Like [`create`], and deletes the schedule of that name in the same change. The new id ends the old schedule's work.
+pub fn replace(
+    records: &Records,
+    schedule: &BackupSchedule,
+    now_ms: u64,
+) -> Result<(Change, BackupSchedule), ServiceError> {
+    add(records, schedule, find(records, &schedule.name).ok().map(|known| known.schedule_id), now_ms)
+}
+
+fn add(
+    records: &Records,
+    schedule: &BackupSchedule,
+    replaced_id: Option<u64>,
+    now_ms: u64,
+) -> Result<(Change, BackupSchedule), ServiceError> {
     let mut cluster = require_level(records, SCHEDULES, "backup schedules")?;
     check_name(&schedule.name)?;
     let violations = violations(schedule);
@@ -43,11 +61,12 @@ pub fn create(
     if let Some(name) = schedule.keyspaces.iter().find(|name| !known(name)) {
         return Err(ServiceError::KeyspaceNotFound { name: name.clone() });
     }
-    if records.backup_schedules.values().any(|known| known.name == schedule.name) {
+    let others = || records.backup_schedules.values().filter(|known| Some(known.schedule_id) != replaced_id);
+    if others().any(|known| known.name == schedule.name) {
         return Err(exists("schedule", &schedule.name));
     }
     let location = |target: &str| target.trim_start_matches("file://").trim_end_matches('/').to_owned();
-    let same = records.backup_schedules.values().find(|known| location(&known.target) == location(&schedule.target));
+    let same = others().find(|known| location(&known.target) == location(&schedule.target));
     if let Some(known) = same {
         let why = format!(
             "schedule {} already writes to that target, and the two would delete each other's files: choose \
@@ -56,7 +75,7 @@ pub fn create(
         );
         return Err(refused(why));
     }
-    if records.backup_schedules.len() >= SCHEDULES_MAX {
+    if others().count() >= SCHEDULES_MAX {
         return Err(refused(format!("the cluster has the maximum of {SCHEDULES_MAX} schedules: delete one")));
     }
     let schedule_id = cluster.next_backup_schedule_id.max(1);
@@ -64,6 +83,9 @@ pub fn create(
     let first_ms = if schedule.first_ms == 0 { now_ms } else { schedule.first_ms };
     let schedule = BackupSchedule { schedule_id, first_ms, state: None, ..schedule.clone() };
     let mut change = Change::default();
+    if let Some(replaced_id) = replaced_id {
+        change.delete(RecordKey::BackupSchedule(replaced_id));
+    }
     change.put(Record::Cluster(cluster)).put(Record::BackupSchedule(schedule.clone()));
     for known in records.keyspaces.values().filter(|known| schedule.leaves_out(known, records.tenants.values())) {
         change.put(Record::Keyspace(Keyspace {
@@ -210,5 +232,20 @@ mod tests {
         assert!(matches!(create(&records(), &unknown, 0), Err(ServiceError::KeyspaceNotFound { .. })));
         let old = Records { cluster: Some(Cluster::default()), ..Records::default() };
         assert!(create(&old, &daily(), 0).is_err());
+    }
+
+    #[test]
+    fn one_change_replaces_a_schedule_even_if_the_cluster_has_the_most_schedules() {
+        let numbered = |n: usize| BackupSchedule { name: format!("s{n}"), target: format!("s3://b/{n}"), ..daily() };
+        let replaced = |records: &Records, schedule: &BackupSchedule| {
+            let (change, _) = replace(records, schedule, 7).unwrap();
+            change.applied_to(records, kv_proto::timestamp::Timestamp(records.version + 1))
+        };
+        let full = (0..SCHEDULES_MAX).fold(records(), |records, n| replaced(&records, &numbered(n)));
+        let after = replaced(&full, &BackupSchedule { every_seconds: 3600, ..numbered(0) });
+        assert_eq!((after.backup_schedules.len(), find(&after, "s0").unwrap().every_seconds), (SCHEDULES_MAX, 3600));
+        assert!(!after.backup_schedules.contains_key(&1), "the old schedule's work would continue");
+        let taken = BackupSchedule { target: numbered(1).target, ..numbered(0) };
+        assert!(matches!(replace(&full, &taken, 7), Err(ServiceError::Refused { .. })));
     }
 }

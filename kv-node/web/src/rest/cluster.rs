@@ -187,7 +187,8 @@ async fn create_schedule(call: Arc<Call>, input: Schedule) -> RestResult<Schedul
         users: input.users,
         ..Default::default()
     });
-    let created = call.change(pb::CreateBackupScheduleRequest { schedule }).await?.schedule.unwrap_or_default();
+    let request = pb::CreateBackupScheduleRequest { schedule, replace: false };
+    let created = call.change(request).await?.schedule.unwrap_or_default();
     // A new schedule has no ranges yet, and leaves no keyspace out.
     Ok(ScheduleView::of(&created, &[], &[]))
 }

@@ -1,5 +1,6 @@
 //! Sends the requests of one planned change, and waits until later changes can rely on it.
 
+use kv_client::latest::ServiceError;
 use kv_client::latest::access::{DeleteRoleRequest, DeleteTenantRequest, DeleteUserRequest};
 use kv_proto::pb::admin::v1::{
     CreateBackupScheduleRequest, DeleteBackupScheduleRequest, Keyspace, KeyspaceListing, UpdateKeyspaceRequest,
@@ -13,7 +14,7 @@ use super::requests;
 use super::schema::Kind;
 use crate::commands::cluster::keyspace::{identity, replicas};
 use crate::context::Context;
-use crate::io::exit::Failure;
+use crate::io::exit::{Explain as _, Failure};
 
 const MISSING_SCHEDULE_HINT: &str =
     "the schedule may be missing now, and then takes no backups: fix the cause and apply the file again";
@@ -77,16 +78,29 @@ impl Context {
                 Vec::new()
             }
             Kind::Schedule => {
-                // The protocol has no call that updates a schedule.
-                let warn = |failure: Failure| failure.advise(MISSING_SCHEDULE_HINT);
-                if change.action == Action::Update {
-                    self.delete_object(doing, change).await.map_err(warn)?;
-                }
-                let request = CreateBackupScheduleRequest { schedule: Some(requests::schedule(change, now_ms())) };
-                self.write(doing, admin.create_backup_schedule(request)).await.map_err(warn)?;
+                self.save_schedule(doing, change).await?;
                 Vec::new()
             }
         })
+    }
+
+    /// Creates or replaces a schedule in one catalog edit. Nodes up to release 0.1.1 need a deletion and a creation.
+    async fn save_schedule(&self, doing: &str, change: &Change) -> Result<(), Failure> {
+        let admin = self.admin();
+        let replace = change.action == Action::Update;
+        let request = CreateBackupScheduleRequest { schedule: Some(requests::schedule(change, now_ms())), replace };
+        let warn = |failure: Failure| failure.advise(MISSING_SCHEDULE_HINT);
+        let Err(error) = self.writing(doing, admin.create_backup_schedule(request.clone())).await else {
+            return Ok(());
+        };
+        if !replace {
+            return Err(warn(error.write(doing)));
+        }
+        if !matches!(error.service().map(|error| error.latest().error), Some(ServiceError::AlreadyExists { .. })) {
+            return Err(error.write(doing));
+        }
+        self.delete_object(doing, change).await.map_err(warn)?;
+        self.write(doing, admin.create_backup_schedule(request)).await.map(drop).map_err(warn)
     }
 
     /// Returns the nodes that have not confirmed a change of permissions.

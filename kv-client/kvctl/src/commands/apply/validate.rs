@@ -89,7 +89,8 @@ pub(super) async fn rehearse(
             }
             (Kind::Schedule, Action::Create | Action::Update) => {
                 let schedule = Some(BackupSchedule { keyspaces: Vec::new(), ..requests::schedule(change, now_ms()) });
-                let error = dry_run.create_backup_schedule(CreateBackupScheduleRequest { schedule }).await.err();
+                let request = CreateBackupScheduleRequest { schedule, replace: false };
+                let error = dry_run.create_backup_schedule(request).await.err();
                 // The cluster looks for conflicts last, and still has the schedules that the plan deletes or replaces.
                 error.filter(|error| !(frees_schedule && is_conflict(error)))
             }

@@ -122,7 +122,7 @@ impl Context {
                     ..BackupSchedule::default()
                 };
                 let before = if args.archive { self.catalog_or_default().await } else { Catalog::default() };
-                let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
+                let request = CreateBackupScheduleRequest { schedule: Some(schedule), replace: false };
                 let made = self.write("schedule backups", self.admin().create_backup_schedule(request)).await?;
                 let made = made.schedule.unwrap_or_default();
                 self.ensure_retention(&made, &before).await?;

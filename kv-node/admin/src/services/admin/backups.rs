@@ -32,7 +32,8 @@ impl AdminApi {
             #[cfg(not(feature = "sim"))]
             crate::backups::target_check::check(&asked.target, &self.shared().config.backup_folder)
                 .map_err(|why| ServiceError::invalid("target", why))?;
-            let (change, schedule) = backups::create(records, &asked, now_ms())?;
+            let edit = if message.replace { backups::replace } else { backups::create };
+            let (change, schedule) = edit(records, &asked, now_ms())?;
             Ok((change, CreateBackupScheduleResponse { schedule: Some(schedule) }))
         };
         self.commit_or_dry_run(request, decide).await

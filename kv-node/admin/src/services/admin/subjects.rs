@@ -143,7 +143,7 @@ subjects! {
     UpdateNodeRequest "UpdateNode": node_id zone weight;
     CompactRequest "Compact": node_ids [if set: only_own];
     SetBalanceRequest "SetBalance": paused;
-    CreateBackupScheduleRequest "CreateBackupSchedule": schedule;
+    CreateBackupScheduleRequest "CreateBackupSchedule": schedule [if set: replace];
     DeleteBackupScheduleRequest "DeleteBackupSchedule": name;
     RunBackupScheduleRequest "RunBackupSchedule": name;
     UpdateSettingsRequest "UpdateSettings": set reset;
