@@ -35,6 +35,7 @@ mod backups;
 mod consumers;
 mod disks;
 mod distance;
+mod election_timeouts;
 pub mod encrypted_values;
 mod few_replicas;
 mod jobs;
@@ -294,6 +295,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(storage::findings(&cluster));
         findings.extend(jobs::findings(&cluster));
         findings.extend(distance::findings(&cluster));
+        findings.extend(election_timeouts::finding_of(&cluster));
         findings.extend(security::findings(&cluster));
         findings.extend(shards::findings(&cluster));
         findings.extend(voters::findings(&cluster));

@@ -103,6 +103,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         etcd_watches: (!asked.brief)
             .then(|| EtcdWatches { counts: shared.etcd_watches.lock().clone().into_iter().collect() }),
         worker_threads: u32::try_from(shared.config.worker_threads()).unwrap_or(u32::MAX),
+        election_timeout_max_ms: u64::try_from(shared.config.election_timeout_max.as_millis()).unwrap_or(u64::MAX),
         cores_used: shared.host.context().cores_used(),
         // The controller's frequent polls do not need the limits, and the simulation must not depend on its host.
         resources: (!asked.brief && !asked.without_sizes && !cfg!(feature = "sim")).then(|| node_resources(shared)),
