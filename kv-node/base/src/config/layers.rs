@@ -156,6 +156,7 @@ pub fn load_with_warnings(
     warnings.insert("data_dir", in_memory::imply_settings(&mut config));
     warnings.insert("log_bytes_held_grows", imply_log_growth(&mut config, &explicit));
     warnings.insert("memory_budget", config.memory_warning());
+    warnings.insert("request_bytes_max", config.shares_warning());
     config.container = variable(container::VARIABLE).unwrap_or_default();
     let refusal = container::imply_settings(&mut config, &explicit);
     let follows_advertise = imply_advertised(&mut config);

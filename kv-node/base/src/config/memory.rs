@@ -77,6 +77,22 @@ impl Config {
             limit.source.display()
         ))
     }
+
+    /// Returns a warning if the shares exceed the budget with the whole account, of which [`Memory::total`] omits a
+    /// third.
+    pub(super) fn shares_warning(&self) -> Option<String> {
+        let (shares, budget) = (self.memory(), self.memory_budget());
+        let needed = shares.total().saturating_add(shares.requests);
+        (needed > budget).then(|| {
+            format!(
+                "memory_budget: {} is less than the sum of log_cache, data_cache, data_write_buffer and three times \
+                 request_bytes_max, {}, so this node may exceed its budget under load: raise the budget or lower one \
+                 of these settings",
+                ByteSize(budget),
+                ByteSize(needed)
+            )
+        })
+    }
 }
 
 /// Shares of the memory budget, in bytes.

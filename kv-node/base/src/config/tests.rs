@@ -254,6 +254,17 @@ fn a_budget_above_the_memory_limit_is_kept_with_a_warning() {
 }
 
 #[test]
+fn shares_that_exceed_the_budget_only_with_the_whole_account_are_kept_with_a_warning() {
+    let warns = |requests: &str| {
+        let flags = ["kv-node", "--data-dir=/a", "--memory-budget=768MiB", "--request-bytes-max", requests];
+        let (_, warnings) = load_with_warnings(&command().try_get_matches_from(flags).unwrap(), |_| None).unwrap();
+        warnings.concat().contains("three times request_bytes_max")
+    };
+    // The other shares take half of the budget.
+    assert_eq!(["96MiB", "128MiB", "129MiB", "192MiB"].map(warns), [false, false, true, true]);
+}
+
+#[test]
 fn an_empty_variable_is_ignored_and_values_are_trimmed() {
     let of_nobody = |key: &str| (format!("KV_{}", key.to_uppercase()), " \t".to_owned());
     let mut variables: Vec<_> = settings::SETTINGS.iter().map(|setting| of_nobody(setting.key)).collect();
