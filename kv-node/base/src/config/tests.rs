@@ -74,12 +74,20 @@ fn the_image_opens_no_port_that_is_disabled_or_belongs_to_a_secure_or_larger_clu
         let config = load_in_image(&[&["--bootstrap"], flags.as_slice()].concat()).unwrap();
         assert!(config.redis_listen.is_none() && config.etcd_listen.is_empty(), "{flags:?}");
     }
-    for larger in [&["--bootstrap", "--join=a:7001"][..], &["--bootstrap", "--bootstrap-nodes=3"], &[]] {
+    for larger in [&["--bootstrap", "--join=a:7001"][..], &["--bootstrap", "--bootstrap-nodes=3"], &["--join=a:7001"]] {
         let errors = load_in_image(&[larger, &["--open-to-the-network"]].concat()).unwrap_err();
         assert!(errors.to_string().contains("advertise: [::]:7001 means every interface"), "{errors}");
     }
     let on_a_machine = load_from(&["--dev", "--open-to-the-network", "--listen=[::]:7001", "--advertise=a:7001"], &[]);
     assert!(on_a_machine.unwrap().etcd_listen.is_empty());
+}
+
+#[test]
+fn the_image_without_arguments_names_the_three_ways_to_start() {
+    let errors = load_in_image(&[]).unwrap_err();
+    assert_eq!(errors.0.len(), 1, "{errors}");
+    assert!(["--dev", "--bootstrap", "--join"].iter().all(|flag| errors.to_string().contains(flag)), "{errors}");
+    assert!(load_in_image(&["--advertise=a:7001"]).is_ok(), "a member restarts without seeds");
 }
 
 #[test]
