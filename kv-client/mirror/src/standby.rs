@@ -122,8 +122,7 @@ pub async fn check_recreated(pair: &Pair, source: &Keyspace, options: LinkOption
     }
     Err(MirrorError::refused(
         format!("keyspace {name} was created again on the primary, and the standby has the keys of the deleted one"),
-        "export them if they are needed; kvctl replicate run --overwrite replaces them with the new keyspace. Then \
-         restart the service, which does not try again",
+        "export them if they are needed; kvctl replicate run --overwrite replaces them with the new keyspace",
     ))
 }
 

@@ -308,6 +308,29 @@ async fn a_promoted_standby_has_exactly_the_writes_up_to_its_reported_timestamp(
     sites.target.finish().await
 }
 
+#[ignore = "long tier: waits 30 s for the replicator's next attempt"]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_keyspace_is_replicated_without_a_restart_once_the_cause_is_gone() -> Result<()> {
+    let sites = Sites::start(1).await?;
+    let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
+    kvctl::expect(&sites.source.endpoints(), &["keyspace", "create", "orders"], 0).await?;
+    standby.put("mine", "x").await?;
+    let running = sites.run(&[])?;
+    wait::until("the other keyspace to be replicated", TIMEOUT, || async {
+        let status = sites.status().await?;
+        ensure!(
+            status["keyspaces"][0]["name"] == "orders" && status["keyspaces"][0]["state"] == "following",
+            "{status}"
+        );
+        Ok(())
+    })
+    .await?;
+    standby.delete("mine").await?;
+    sites.caught_up(&client).await?;
+    kvctl::stop(running).await?;
+    tokio::try_join!(sites.source.finish(), sites.target.finish()).map(drop)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn ttls_and_deletions_replicate_and_the_source_wins_conflicts() -> Result<()> {
     let sites = Sites::start(1).await?;

@@ -5,11 +5,12 @@
 //!
 //! Not here: the replication and switchover protocols (kv-mirror); connecting to the primary (`source_cluster`).
 
+mod discovery;
 mod promote;
 mod view;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -28,6 +29,7 @@ use kv_view::human;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
+use self::discovery::Discovered;
 use self::promote::PromoteArgs;
 use self::view::{end_note, table, to_json, word};
 use crate::commands::transfer::source_cluster::SourceArgs;
@@ -37,7 +39,7 @@ use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::progress::Progress;
 use crate::io::values;
 
-/// Interval between checks for new keyspaces on the primary.
+/// Interval between checks for new keyspaces on the primary, and between attempts for refused ones.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Delay before a retry when a cluster is unavailable.
@@ -163,7 +165,7 @@ impl Context {
         let bar = Progress::endless(&self.output);
         let statuses = KeyspaceStatuses::default();
         let last_error = LastError::default();
-        let mut known = BTreeSet::new();
+        let mut known = Discovered::default();
         let mut following = FuturesUnordered::new();
         let mut pause = Duration::ZERO;
         let mut failure = None;
@@ -213,7 +215,7 @@ impl Context {
         self.confirm_that(&format!("Warning: {danger}. Type yes to continue:"), &danger, "nothing was changed").await
     }
 
-    /// Starts replicating the keyspaces that are not in `known`. Fails if none can start and the error is permanent.
+    /// Starts replicating the keyspaces that `known` has not settled. Fails if the first round refuses all of them.
     ///
     /// A refused token is fatal only if no keyspace is replicating (`is_idle`). Otherwise their requests show whether
     /// the token has expired or just has not reached one node yet.
@@ -222,7 +224,7 @@ impl Context {
         pair: &Pair,
         only: &[String],
         terms: LinkOptions,
-        known: &mut BTreeSet<(String, u32)>,
+        known: &mut Discovered,
         last_error: &LastError,
         is_idle: bool,
     ) -> Result<Vec<Follower>, Failure> {
@@ -238,7 +240,7 @@ impl Context {
             }
         };
         for name in found.sealed {
-            if known.insert((name.clone(), 0)) {
+            if known.settle((name.clone(), 0)) {
                 let name = values::show(name.as_bytes());
                 self.output.note(&format!("keyspace {name} is encrypted and is not replicated"));
             }
@@ -248,7 +250,7 @@ impl Context {
         let mut waiting = None;
         for keyspace in found.keyspaces {
             let id = (keyspace.name.clone(), keyspace.keyspace_id);
-            if known.contains(&id) {
+            if known.is_settled(&id) {
                 continue;
             }
             match check_recreated(pair, &keyspace, terms).and_then(|()| pair.follow(&keyspace, terms)).await {
@@ -257,12 +259,12 @@ impl Context {
                         self.output.note(&format!("keyspace {} refuses other writes: {why}", keyspace.name));
                     }
                     followers.push(follower);
+                    known.settle(id);
                 }
                 Err(error) if is_idle && error.is_unauthenticated() => return Err(failed(error)),
                 Err(error) if error.is_transient() || error.is_unauthenticated() => {
                     // Keep the first error, so that every retry reports the same one.
                     waiting.get_or_insert(error);
-                    continue;
                 }
                 Err(error) => {
                     let advice = match &error {
@@ -272,11 +274,12 @@ impl Context {
                         | MirrorError::NotYet(_)
                         | MirrorError::Overtaken(_) => String::new(),
                     };
-                    self.output.note(&format!("{error}: the keyspace is not replicated{advice}"));
+                    if known.refuse(id, &cause(&error)) {
+                        self.output.note(&format!("{error}: the keyspace is not replicated{advice}"));
+                    }
                     refused = Some(error);
                 }
             }
-            known.insert(id);
         }
         if let Some(error) = &waiting {
             self.report_once(last_error, error);
@@ -350,7 +353,7 @@ impl Context {
 
     /// Prints a transient error unless it repeats the previous one.
     fn report_once(&self, last_error: &LastError, error: &MirrorError) {
-        let what = if let MirrorError::Cluster { doing, .. } = error { doing.clone() } else { error.to_string() };
+        let what = cause(error);
         if last_error.replace(what.clone()) != what {
             self.output.note(&format!("{error}; retrying"));
         }
@@ -425,6 +428,11 @@ fn summary(statuses: &BTreeMap<String, FollowerEvent>) -> String {
     }
     let text = |at: kv_client::Timestamp| format!("replicated all commits up to {}", human::datetime(at.millis()));
     oldest.map_or_else(|| "waiting".to_owned(), text)
+}
+
+/// Returns the part of an error that stays the same when a retry reaches another node.
+fn cause(error: &MirrorError) -> String {
+    if let MirrorError::Cluster { doing, .. } = error { doing.clone() } else { error.to_string() }
 }
 
 fn failed(error: MirrorError) -> Failure {
