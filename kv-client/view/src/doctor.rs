@@ -32,7 +32,7 @@ use crate::shards::{empty_voters, is_joint, leader_of, voter_nodes};
 mod actions;
 pub mod alerts;
 mod backups;
-mod consumers;
+pub mod consumers;
 mod disks;
 mod distance;
 mod election_timeouts;

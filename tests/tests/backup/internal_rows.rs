@@ -152,6 +152,10 @@ async fn backups_and_restores_count_only_the_keys_of_users() -> Result<()> {
         let count = |field| restored.pointer(&format!("/keyspaces/{position}/{field}")).and_then(Value::as_u64);
         ensure!(["entries", "expired", "leased"].map(count) == [keys, 0, 0].map(Some), "{restored}");
     }
+
+    // Like a new cluster, another keyspace refuses the group's position.
+    let copied = fixture.run("backup restore @/backups --only default --rename default=copy").await?.stderr;
+    ensure!(copied.contains("until you run `kvctl -k copy consumer reset mails`"), "{copied}");
     fixture.cluster.finish().await
 }
 

@@ -8,6 +8,7 @@ mod delete;
 pub(crate) mod schedule;
 pub(crate) mod restore;
 mod restore_report;
+mod lost_consumers;
 mod ranges;
 mod verify;
 pub(crate) mod target;

@@ -23,6 +23,17 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     groups.into_values().filter_map(finding_of).chain(keyspaces.into_iter().map(|name| unmonitored(name))).collect()
 }
 
+/// Returns the command that lets a group continue from the current time.
+pub fn reset_command(keyspace: &str, group: &str) -> String {
+    let name = argument(group);
+    format!("kvctl -k {keyspace} consumer reset {name}")
+}
+
+/// Returns a group's name as the last argument of a command.
+fn argument(group: &str) -> String {
+    format!("{}{}", if group.starts_with('-') { "-- " } else { "" }, shell_word(group))
+}
+
 fn unmonitored(keyspace: &str) -> Finding {
     let subject = format!("keyspace {keyspace}");
     let what =
@@ -35,12 +46,12 @@ fn finding_of(group: &ConsumerStatus) -> Option<Finding> {
     let keyspace = &group.keyspace;
     let subject = format!("consumer {} in keyspace {keyspace}", show(group.name.as_bytes()));
     let found = |severity, problem, what: &str| finding(severity, problem, &subject, format!("{subject} {what}"));
-    let name = format!("{}{}", if group.name.starts_with('-') { "-- " } else { "" }, shell_word(&group.name));
+    let name = argument(&group.name);
     let inspect = format!("kvctl -k {keyspace} consumer show {name}");
     let found = match group.lag_ms.map(Duration::from_millis) {
         _ if group.is_lost => {
             let what = "has lost its position, and misses changes until it is reset";
-            let reset = format!("kvctl -k {keyspace} consumer reset {name}");
+            let reset = reset_command(keyspace, &group.name);
             found(Severity::Warning, "consumer-lost", what)
                 .help("continue from now, then read the keys to recover the missed changes", reset)
         }

@@ -224,6 +224,11 @@ impl Context {
             self.if_stopped(Failure::interrupted("interrupted").advise(hint));
         }
         report.warnings.extend(pending.finish().await.map_err(|error| failed(error).or_advise(hint))?);
+        if !args.dry_run {
+            self.if_stopped(Failure::interrupted("the restore is complete, but its consumer groups were not checked"));
+            let lost = self.lost_consumers(&report.keyspaces).await;
+            report.warnings.extend(lost);
+        }
         let Report { keyspaces: restored, warnings, resumed, .. } = &report;
         let json = json!({
             "backup": id,
