@@ -211,6 +211,11 @@ class Chart(unittest.TestCase):
         self.assertLessEqual(flags, set(container["args"]))
         self.assertEqual(template("replicas=5"), template("replicas=3"))
 
+    def test_no_computed_flag_overrides_the_default_shards_of_extra_env(self) -> None:
+        (container,) = pod_spec("{cpu: 8, extraEnv: [{name: KV_DEFAULT_SHARDS, value: '12'}]}")["containers"]
+        self.assertIn("--worker-threads=8", container["args"])
+        self.assertNotIn("--default-shards", " ".join(container["args"]))
+
     def test_two_releases_share_no_object_and_no_label(self) -> None:
         other = render(ALL_VALUES, release="shop")
         self.assertEqual(other.keys() & render(ALL_VALUES).keys(), set())

@@ -142,8 +142,9 @@ spec:
             {{- if not (hasKey $settings "worker_threads") }}
             {{- $cores := max 1 (include "kv.quantity" $resources.requests.cpu | floor) }}
             - --worker-threads={{ $cores }}
-            {{- /* As many shards as nodes with these cores have by default. */}}
-            {{- if and (gt $cores 1) (not (hasKey $settings "default_shards")) }}
+            {{- /* As many shards as nodes with these cores have by default. The flag would override the variable. */}}
+            {{- $hasVariable := contains `"name":"KV_DEFAULT_SHARDS"` (toJson .Values.extraEnv) }}
+            {{- if and (gt $cores 1) (not (hasKey $settings "default_shards")) (not $hasVariable) }}
             - --default-shards={{ max 1 (div (mul (div $cores 2) (min 3 .Values.replicas)) 4) }}
             {{- end }}
             {{- end }}
