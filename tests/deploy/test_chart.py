@@ -176,6 +176,13 @@ class Chart(unittest.TestCase):
         (container,) = pod_spec("extraEnv: [{name: KV_ENDPOINTS, value: other}]")["containers"]
         self.assertEqual([one["value"] for one in container["env"] if one["name"] == "KV_ENDPOINTS"], ["other"])
 
+    def test_a_pod_that_reads_its_zone_has_no_empty_dir_that_would_block_a_drain(self) -> None:
+        spec = pod_spec("zoneFrom: nodeLabel")
+        self.assertEqual([one for one in spec["volumes"] if "emptyDir" in one], [])
+        for container in spec["initContainers"] + spec["containers"]:
+            self.assertIn({"name": "KV_CONFIG", "value": "/var/lib/kv/zone.toml"}, container["env"])
+            self.assertIn({"name": "data", "mountPath": "/var/lib/kv"}, container["volumeMounts"])
+
     def test_only_an_image_that_depends_on_dns_waits_before_its_readiness_probe(self) -> None:
         (container,) = pod_spec("")["containers"]
         self.assertNotIn("initialDelaySeconds", container["readinessProbe"])

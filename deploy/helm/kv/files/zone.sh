@@ -6,8 +6,11 @@ source "${BASH_SOURCE[0]%/*}/api.sh"
 
 node="$(api "/api/v1/nodes/$NODE_NAME")"
 label='"topology\.kubernetes\.io/zone": *"([^"]*)"'
+setting=
 if [[ "$node" =~ $label ]]; then
-    printf 'zone = "%s"\n' "${BASH_REMATCH[1]}"
+    setting="zone = \"${BASH_REMATCH[1]}\""
 else
     echo "$NODE_NAME has no label topology.kubernetes.io/zone: starting without a zone" >&2
-fi >"$KV_CONFIG"
+fi
+# The file is on the data volume. An unchanged file is not written, so that the pod also starts if that volume is full.
+[[ -f "$KV_CONFIG" && "$(<"$KV_CONFIG")" == "$setting" ]] || printf '%s\n' "$setting" >"$KV_CONFIG"

@@ -76,10 +76,11 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
-            - { name: KV_CONFIG, value: /run/kv/zone.toml }
+            - { name: KV_CONFIG, value: /var/lib/kv/zone.toml }
           volumeMounts:
             - { name: scripts, mountPath: /opt/kv, readOnly: true }
-            - { name: zone, mountPath: /run/kv }
+            # Not an emptyDir, because `kubectl drain` refuses to evict a pod that has one.
+            - { name: data, mountPath: /var/lib/kv }
       {{- end }}
       containers:
         - name: kv-node
@@ -101,7 +102,7 @@ spec:
             - name: KV_ZONE
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
             {{- else if $readsNode }}
-            - { name: KV_CONFIG, value: /run/kv/zone.toml }
+            - { name: KV_CONFIG, value: /var/lib/kv/zone.toml }
             {{- end }}
             {{- if .Values.tls.certManager.enabled }}
             - { name: KV_TLS_CERT, value: /etc/kv-tls/tls.crt }
@@ -181,9 +182,6 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/kv }
             - { name: secret, mountPath: /etc/kv, readOnly: true }
-            {{- if $readsNode }}
-            - { name: zone, mountPath: /run/kv, readOnly: true }
-            {{- end }}
             {{- if .Values.tls.certManager.enabled }}
             - { name: tls, mountPath: /etc/kv-tls, readOnly: true }
             {{- end }}
@@ -201,7 +199,6 @@ spec:
           secret: { secretName: {{ include "kv.clusterSecret" . | quote }}, defaultMode: 0440 }
         {{- if $readsNode }}
         - { name: scripts, configMap: { name: {{ $name }}-scripts } }
-        - { name: zone, emptyDir: {} }
         {{- end }}
         {{- if .Values.tls.certManager.enabled }}
         - name: tls
