@@ -15,10 +15,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_client::Batch;
 
-use crate::io::batch_format::{Encodings, read_ttl, take_key};
+use crate::io::batch_format::{Encodings, operation_name, read_ttl, take_key};
 use crate::io::file_format::{KEY, KEY_BASE64};
 use crate::io::json_object::JsonObject;
-use crate::io::{values, words};
+use crate::io::{expiry_fields, values, words};
 
 const USAGE: &str = "add takes a key, an integer, and optionally --min N, --max N and --ttl 10s";
 
@@ -38,7 +38,7 @@ impl Add {
         let line = line.trim();
         if line.starts_with('{') {
             let object = JsonObject::of_line(line)?;
-            return (object.text("op")?.as_deref() == Some("add")).then(|| Self::of_json(&object)).transpose();
+            return (operation_name(&object)?.as_deref() == Some("add")).then(|| Self::of_json(&object)).transpose();
         }
         (line.split_whitespace().next() == Some("add")).then(|| Self::of_words(line, encodings)).transpose()
     }
@@ -98,7 +98,7 @@ impl Add {
 }
 
 fn integer(name: &str, text: &str) -> Result<i64, String> {
-    text.parse().map_err(|_| format!("{name} must be a signed 64-bit integer, not {}", brief(text)))
+    expiry_fields::integer(text).ok_or_else(|| format!("{name} must be a signed 64-bit integer, not {}", brief(text)))
 }
 
 fn brief(text: &str) -> String {
@@ -122,12 +122,22 @@ mod tests {
     }
 
     #[test]
+    fn an_op_in_upper_case_and_decimal_zeros_are_accepted() {
+        let add = Add { key: "a".into(), delta: 1500, min: Some(0), ..Add::default() };
+        for line in [r#"{"op":"ADD","key":"a","delta":1500.0,"min":0.0}"#, "add a 1500.00 --min 0"] {
+            assert_eq!(Add::parse(line, Encodings::default()), Ok(Some(add.clone())), "{line}");
+        }
+    }
+
+    #[test]
     fn a_syntax_error_is_named() {
         for (line, part) in [
             ("add a", "takes a key, an integer"),
             ("add a 1 0", "takes a key, an integer"),
             ("add a 1 --min", "takes a key, an integer"),
             ("add a 1.50", "64-bit integer, not 1.50"),
+            // The separator may be that of thousands.
+            ("add a 1.000", "64-bit integer, not 1.000"),
             ("add a 9223372036854775808", "64-bit integer"),
             ("add a 1 --min 0 --min 1", "min is given twice"),
             ("add a 1 --max 0 --min 1", "must not be above max"),

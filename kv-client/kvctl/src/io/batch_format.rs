@@ -190,7 +190,7 @@ fn parse_words(line: &str, encodings: Encodings) -> Result<Operation, String> {
 fn parse_json(line: &str, ignored: &mut IgnoredNames) -> Result<Operation, String> {
     let object = JsonObject::of_line(line)?;
     let others = object.names().filter(|name| !ENTRY_FIELDS.contains(name));
-    if object.text("op")?.as_deref() == Some("del") {
+    if operation_name(&object)?.as_deref() == Some("del") {
         let key = take_key(&object)?;
         if object.bytes(VALUE)?.is_some() {
             return Err("del takes only a key".to_owned());
@@ -204,17 +204,22 @@ fn parse_json(line: &str, ignored: &mut IgnoredNames) -> Result<Operation, Strin
     Ok(Operation::Put { key, value, expiry })
 }
 
+/// Returns the field `op` of a JSON line in lower case.
+pub(crate) fn operation_name(object: &JsonObject<'_>) -> Result<Option<String>, String> {
+    Ok(object.text("op")?.map(|name| name.to_ascii_lowercase()))
+}
+
 /// Extracts and validates the key and value of a JSON put. A value that is not a string is stored as JSON.
 pub(crate) fn take_entry(object: &JsonObject<'_>) -> Result<(Bytes, Bytes), String> {
     let key = take_key(object)?;
-    match object.text("op")?.as_deref() {
+    match operation_name(object)?.as_deref() {
         None | Some("put") => {
             let value = object.bytes(VALUE)?.ok_or("value is missing")?;
             Ok((key, usable_value(value)?))
         }
         Some("del") => Err(DELETES.to_owned()),
         Some("add") => Err(ADDS.to_owned()),
-        Some(_) => Err("op must be put or del".to_owned()),
+        Some(_) => Err("op must be put or del; batch --atomic also takes add".to_owned()),
     }
 }
 
@@ -275,6 +280,13 @@ mod tests {
     fn blank_lines_and_comments_are_skipped() {
         assert_eq!(read("  "), Ok(None));
         assert_eq!(read("# put a b"), Ok(None));
+    }
+
+    #[test]
+    fn the_op_of_a_json_line_may_have_any_case() {
+        assert_eq!(read(r#"{"op":"PUT","key":"a","value":"b"}"#), Ok(Some(put(b"a", b"b"))));
+        assert_eq!(read(r#"{"op":"Del","key":"a"}"#), Ok(Some(Operation::Delete { key: "a".into() })));
+        assert!(read(r#"{"op":"incr","key":"a"}"#).unwrap_err().contains("also takes add"));
     }
 
     #[test]

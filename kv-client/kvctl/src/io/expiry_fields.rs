@@ -168,7 +168,7 @@ impl ExpiryFormat {
 }
 
 /// Parses a signed whole number, also with a spreadsheet's decimal zeros or typographic minus.
-fn integer(text: &str) -> Option<i64> {
+pub(crate) fn integer(text: &str) -> Option<i64> {
     let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, ""));
     // Three zeros may be a group of thousands.
     if fraction.len() == 3 || fraction.bytes().any(|digit| digit != b'0') {
