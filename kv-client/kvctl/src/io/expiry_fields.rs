@@ -4,6 +4,7 @@
 //!
 //! Not here: the options `--ttl` and `--until` (`lifetime`), which columns of a foreign table are read (`import`).
 
+use std::ops::Range;
 use std::time::{Duration, UNIX_EPOCH};
 
 use kv_proto::datetime;
@@ -19,6 +20,14 @@ const CELL_CHARS_MAX: usize = 40;
 
 /// The zero time of Go and .NET, 0001-01-01T00:00:00Z, in seconds since 1970.
 const YEAR_ONE_SECONDS: i64 = -62_135_596_800;
+
+/// The years 2001 to 2286 in seconds since 1970. As milliseconds, these numbers are in the first months of 1970.
+const LIKELY_SECONDS: Range<u64> = 1_000_000_000..10_000_000_000;
+
+/// Returns whether an expiry time that was read as milliseconds since 1970 was probably meant as seconds.
+pub(crate) fn is_likely_in_seconds(expires_ms: u64) -> bool {
+    LIKELY_SECONDS.contains(&expires_ms)
+}
 
 /// The notation of a column that makes keys expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -106,8 +115,11 @@ impl<'a> RowExpiry<'a> {
 
     /// Returns the expiry of a write. Refuses a time in the past, which would delete the key.
     pub(crate) fn for_write(self, now_ms: u64) -> Result<Option<Expiry>, String> {
-        let expiry = |((name, _), stated): (ExpiryField<'_>, Stated)| match stated {
+        let expiry = |((name, format), stated): (ExpiryField<'_>, Stated)| match stated {
             Stated::AfterMs(ms) => Ok(Expiry::After(Duration::from_millis(ms))),
+            Stated::AtMs(ms) if format.is_in_milliseconds() && is_likely_in_seconds(ms) => {
+                Err(format!("{name} is a time in 1970, so it seems to be in seconds: multiply it by 1000"))
+            }
             Stated::AtMs(ms) if ms <= now_ms => {
                 Err(format!("{name} has passed: remove the line, or use kvctl import, which skips it"))
             }
@@ -347,6 +359,7 @@ mod tests {
         assert_eq!(at(8).for_write(7), Ok(Some(Expiry::At(UNIX_EPOCH + Duration::from_millis(8)))));
         assert!(at(u64::MAX).for_write(7).unwrap_err().contains("after the year 9999"));
         assert!(at(1).for_write(7).unwrap_err().contains("expires_ms has passed"));
+        assert!(at(END_MS / 1000).for_write(END_MS - 1).unwrap_err().contains("seems to be in seconds"));
         assert_eq!(at(1).expires_ms(7), Some(1));
     }
 

@@ -279,14 +279,16 @@ impl Context {
             stats.warnings.extend(chunk.warnings);
             for found in chunk.found {
                 let found = found.and_then(|record| {
-                    let position = record.position;
+                    let Record { position, expires_ms, .. } = record;
                     let key = if skips_invalid { record.key.clone() } else { Bytes::new() };
                     let wrong = |why: String| RecordError {
                         position,
                         failure: locator.fault(position, &skipped::with_key(&key, &why)),
                     };
                     let Some(record) = transform.apply(record).map_err(wrong)? else {
-                        stats.expired += 1;
+                        if let Some(warning) = stats.count_expired(expires_ms) {
+                            self.output.note(warning);
+                        }
                         return Ok(None);
                     };
                     if first_key.as_ref().is_some_and(|first| first.follows(&record.key)) {

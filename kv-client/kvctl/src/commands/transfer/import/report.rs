@@ -10,9 +10,13 @@ use super::record::LeftOut;
 use super::skipped::SkippedEntries;
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
+use crate::io::expiry_fields::is_likely_in_seconds;
 
 /// Maximum number of errors that `--dry-run` prints; the rest are only counted.
 pub(super) const ERRORS_SHOWN_MAX: usize = 10;
+
+const SECONDS_WARNING: &str = "entries are skipped because they expired in 1970, so their expiry times seem to be in \
+    seconds: read them with --expiry-column NAME --expiry-format unix-seconds";
 
 /// Statistics of the input read so far.
 #[derive(Debug, Default)]
@@ -21,6 +25,8 @@ pub(super) struct InputStats {
     /// The total size of keys and values.
     pub(super) bytes: u64,
     pub(super) expired: u64,
+    /// Whether an expired entry seems to have its expiry time in seconds.
+    pub(super) has_expiry_in_seconds: bool,
     /// The entries that have an expiry time in the future.
     pub(super) expiring: u64,
     /// Whether the file has Redis collections although the keyspace is not a Redis database.
@@ -101,6 +107,17 @@ impl InputStats {
         }
     }
 
+    /// Counts an expired entry. Returns a warning for the first one whose expiry time seems to be in seconds.
+    pub(super) fn count_expired(&mut self, expires_ms: Option<u64>) -> Option<&'static str> {
+        self.expired += 1;
+        if self.has_expiry_in_seconds || !expires_ms.is_some_and(is_likely_in_seconds) {
+            return None;
+        }
+        self.has_expiry_in_seconds = true;
+        self.warnings.push(SECONDS_WARNING.to_owned());
+        Some(SECONDS_WARNING)
+    }
+
     fn text(&self) -> String {
         format!("{} of {}{}", human::entries(self.entries), human::size(self.bytes), self.expired_text())
     }
@@ -110,5 +127,18 @@ impl InputStats {
             0 => String::new(),
             expired => format!("; {} skipped as expired", human::grouped(expired)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expiry_times_in_seconds_cause_one_warning() {
+        let mut stats = InputStats::default();
+        let warned = [0, 1_700_000_000_000, 4_102_444_800, 4_102_444_801].map(|ms| stats.count_expired(Some(ms)));
+        assert_eq!(warned, [None, None, Some(SECONDS_WARNING), None]);
+        assert_eq!((stats.expired, stats.warnings.len()), (4, 1));
     }
 }
