@@ -82,6 +82,9 @@ impl<'a> ObjectMapper<'a> {
             (Some(key), Some(value)) => (field(object, key)?, field(object, value)?),
             (Some(key), None) => (field(object, key)?, Bytes::from(whole())),
             (None, _) if object.get(KEY).or_else(|| object.get(KEY_BASE64)).is_none() => {
+                if etcd_json::is_response(whole().as_bytes()) {
+                    return Err("this is the output of `etcdctl get -w json`: pass --format etcd-json".to_owned());
+                }
                 return Err(format!(
                     "key is missing; the fields are: {}. Name the field of the keys with --key-column NAME, or pass \
                      --format json-object if each field is a key",

@@ -42,6 +42,9 @@ pub(super) enum SourceFormat {
     EtcdJson,
 }
 
+/// The start of a pipe cannot be inspected, so its format is never detected.
+pub(super) const PIPE_HINT: &str = "pass --format jsonl or csv, or etcd-json for the output of `etcdctl get -w json`";
+
 impl From<FileFormat> for SourceFormat {
     fn from(format: FileFormat) -> Self {
         match format {
@@ -74,6 +77,7 @@ impl SourceFormat {
             None if start.starts_with(SQLITE) => Ok(Self::Sqlite),
             None if kv_dumps::is_redis(&start) => Ok(Self::Rdb),
             None if kv_dumps::is_etcd(&start) => Ok(Self::Etcd),
+            None if !can_be_opened_again => by_name().map_err(|failure| failure.advise(PIPE_HINT)),
             None => by_name(),
         }
     }

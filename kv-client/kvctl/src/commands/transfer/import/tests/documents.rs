@@ -107,6 +107,14 @@ async fn the_output_of_etcdctl_is_decoded() {
 }
 
 #[tokio::test]
+async fn undetected_output_of_etcdctl_gets_a_hint_of_its_format() {
+    let piped = SourceFormat::of(Path::new("-"), None).await.unwrap_err();
+    assert!(piped.advises(source::PIPE_HINT) && source::PIPE_HINT.contains("etcd-json"));
+    let why = found("a.jsonl", ETCDCTL.as_bytes(), "--format json").await.unwrap_err();
+    assert!(why.contains("pass --format etcd-json"), "{why}");
+}
+
+#[tokio::test]
 async fn data_that_the_output_of_etcdctl_lacks_is_reported() {
     for (file, part) in [
         (ETCDCTL, "1 leased key will not expire"),
