@@ -125,10 +125,6 @@ impl Context {
 
     /// Runs the import, and prints its result.
     pub(super) async fn migrate(&self, migration: &Migration<'_>) -> Result<Exit, Failure> {
-        if !migration.file.is_file() {
-            let failure = Failure::usage("an etcd snapshot is read several times, so it cannot come from a pipe");
-            return Err(failure.advise("save it to a file, and import that"));
-        }
         let name = &self.global.keyspace;
         let (snapshot, mut stats) = self.validate_snapshot(migration).await?;
         if stats.faults > 0 {

@@ -73,6 +73,10 @@ impl SourceFormat {
         let by_name = || FileFormat::of_name(file).map(Self::from).ok_or_else(|| file_format::unknown_format(file));
         match explicit {
             None | Some(Self::Etcd) if etcd_json::is_response(&start) => Ok(Self::EtcdJson),
+            Some(Self::Etcd) if !can_be_opened_again => Err(Failure::usage(
+                "an etcd snapshot is read several times, so it cannot come from a pipe: save it to a file, or pass \
+                 --format etcd-json for the output of `etcdctl get -w json`",
+            )),
             Some(source) => Ok(source),
             None if start.starts_with(SQLITE) => Ok(Self::Sqlite),
             None if kv_dumps::is_redis(&start) => Ok(Self::Rdb),

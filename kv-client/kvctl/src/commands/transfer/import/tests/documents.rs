@@ -110,6 +110,8 @@ async fn the_output_of_etcdctl_is_decoded() {
 async fn undetected_output_of_etcdctl_gets_a_hint_of_its_format() {
     let piped = SourceFormat::of(Path::new("-"), None).await.unwrap_err();
     assert!(piped.advises(source::PIPE_HINT) && source::PIPE_HINT.contains("etcd-json"));
+    let snapshot = SourceFormat::of(Path::new("-"), Some(SourceFormat::Etcd)).await.unwrap_err();
+    assert!(snapshot.message().contains("--format etcd-json"), "{snapshot}");
     let why = found("a.jsonl", ETCDCTL.as_bytes(), "--format json").await.unwrap_err();
     assert!(why.contains("pass --format etcd-json"), "{why}");
 }
