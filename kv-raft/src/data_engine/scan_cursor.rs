@@ -21,7 +21,7 @@ use super::scan::ScanSpec;
 
 /// Each skipped row may be a deleted value of the largest size, so this is small. It must exceed the 20 or so versions
 /// of one key that RocksDB passes before it seeks, or a move might not leave that key.
-const SKIPPED_PER_MOVE_MAX: usize = 128;
+pub(super) const SKIPPED_PER_MOVE_MAX: usize = 128;
 
 /// The key at which a move stopped skipping.
 struct Stop<'s> {

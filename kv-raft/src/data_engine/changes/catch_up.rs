@@ -12,6 +12,7 @@ use kv_proto::timestamp::Timestamp;
 use rocksdb::{DB, DBRawIteratorWithThreadMode, Direction, ReadOptions, Snapshot};
 
 use super::buffer::{Change, Changes};
+use super::deletions::DeletionCursor;
 use crate::command::Versioned;
 use crate::data_engine::error::DataError;
 use crate::data_engine::journal::{JournalEntry, JournalReader};
@@ -40,24 +41,27 @@ impl ReadView {
         let mut passed = position;
         let mut reached = self.last_commit().max(position);
         let mut journal = JournalReader::new(self.store(), &snapshot, self.progress(), position, Direction::Forward)?;
+        let mut deletions = DeletionCursor::new(self, &snapshot);
         while let Some(JournalEntry { position, keys }) = journal.next_entry()? {
             // Leave changes that are newer than this view for the next page.
             if position > reached {
                 break;
             }
-            if bytes >= bytes_max || read_bytes >= READ_BYTES_MAX || scanned >= SCANNED_KEYS_MAX {
+            if bytes >= bytes_max || read_bytes + deletions.read_bytes >= READ_BYTES_MAX || scanned >= SCANNED_KEYS_MAX
+            {
                 reached = passed;
                 break;
             }
             scanned += keys.len();
+            // The commit of the entry's previous change, if that is a deletion.
+            let mut deleted_by = None;
             for key in keys.into_iter().filter(|key| own.as_ref().is_some_and(|own| own.contains(key))) {
                 self.check_cancelled()?;
-                // A put that had expired at its commit is still a put. Its deletion has a later position.
-                let version = self.stored_at(&snapshot, &key, position, &mut read_bytes)?;
-                let commit = match &version {
-                    Some(version) => version.commit,
-                    None => self.ended_by(&snapshot, &key, position, &mut read_bytes)?.unwrap_or(position),
+                let (version, commit) = match deleted_by {
+                    Some(commit) if deletions.is_deleted(&key, commit, position)? => (None, commit),
+                    Some(_) | None => self.change_at(&snapshot, &key, position, &mut read_bytes)?,
                 };
+                deleted_by = version.is_none().then_some(commit);
                 let change = Change { position, key: key.into(), version, commit };
                 bytes += change.bytes();
                 changes.push(change);
@@ -67,6 +71,23 @@ impl ReadView {
         // Check that garbage collection removed nothing during the read.
         self.journal_complete_since(position)?;
         Ok(Changes { changes, reached, range: self.range().clone() })
+    }
+
+    /// Returns the version that a journal entry wrote, or `None` for a deletion, and the commit of that change.
+    fn change_at(
+        &self,
+        snapshot: &Snapshot<'_>,
+        key: &[u8],
+        position: Timestamp,
+        read_bytes: &mut usize,
+    ) -> Result<(Option<Versioned>, Timestamp), DataError> {
+        // A put that had expired at its commit is still a put. Its deletion has a later position.
+        let version = self.stored_at(snapshot, key, position, read_bytes)?;
+        let commit = match &version {
+            Some(version) => version.commit,
+            None => self.ended_by(snapshot, key, position, read_bytes)?.unwrap_or(position),
+        };
+        Ok((version, commit))
     }
 
     /// Returns the previous version of each changed key, or `None` if it was absent. Stops after about `bytes_max`.
@@ -92,6 +113,13 @@ impl ReadView {
         // A replica that has given up the key, or was recreated since the change, would report the key as new.
         if !self.range().contains(&change.key) || change.position > self.last_commit() {
             return Err(DataError::RangeChanged);
+        }
+        // A deleted version usually ends at the change's commit, where a point read finds it without an iterator.
+        if change.version.is_none()
+            && let Some(deleted) = self.version_ended_at(snapshot, &change.key, change.commit)?
+            && change.commit > self.replica_state().floor()
+        {
+            return Ok(Some(deleted));
         }
         // A put ends the previous version at its own commit. A delete ends the last version.
         let written = change.version.as_ref().map(|version| version.commit);

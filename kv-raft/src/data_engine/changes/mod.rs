@@ -3,5 +3,6 @@
 
 pub(super) mod buffer;
 pub(super) mod catch_up;
+pub(super) mod deletions;
 pub(super) mod idle_periods;
 pub(super) mod inherited;

@@ -18,6 +18,7 @@ use super::shard::{CallError, EtcdShard};
 use super::timestamps::{JournalCursor, JournalRow};
 use crate::command::Versioned;
 use crate::data_engine::changes::buffer::Change;
+use crate::data_engine::changes::deletions::DeletionCursor;
 use crate::data_engine::read::ReadView;
 use crate::data_engine::rows::{read_changed_keys, read_version, to_versioned};
 use crate::data_engine::{DataError, Table, keys};
@@ -163,6 +164,7 @@ impl ReadView {
         let shard = page.shard;
         let snapshot = self.snapshot()?;
         let mut journal = JournalCursor::new(self, &snapshot);
+        let mut deletions = DeletionCursor::new(self, &snapshot);
         let first_slice = page.slice();
         journal.seek(Timestamp(page.next.commit.saturating_add(first_slice)));
         if page.next.commit == 0 || journal.row()?.is_none_or(|row| row.revision != page.next.revision) {
@@ -175,17 +177,21 @@ impl ReadView {
             let commit = Timestamp(position.0.saturating_sub(page.slice()));
             page.next.commit = commit.0;
             let passed = page.offset() & ((1 << ROW_OFFSET_BITS) - 1);
+            let mut follows_deletion = false;
             for key in read_changed_keys(keys)?.into_iter().filter(|key| shard.is_visible(key)).skip(passed) {
                 if page.is_full() {
                     return Ok(());
                 }
                 if page.visit(key) {
-                    let (version, previous) = match (page.slice(), page.has_previous()) {
-                        (0, has_previous) => self.stored_change(&snapshot, key, commit, has_previous)?,
-                        // The slices of a large deletion have no puts.
-                        (_, true) => (None, self.version_ended_at(&snapshot, key, commit)?),
-                        (_, false) => (None, None),
+                    // The slices of a large deletion have no puts.
+                    let is_deleted =
+                        page.slice() > 0 || follows_deletion && deletions.is_deleted(key, commit, commit)?;
+                    let (version, previous) = match (is_deleted, page.has_previous()) {
+                        (false, has_previous) => self.stored_change(&snapshot, key, commit, has_previous)?,
+                        (true, true) => (None, self.version_ended_at(&snapshot, key, commit)?),
+                        (true, false) => (None, None),
                     };
+                    follows_deletion = version.is_none();
                     page.add(&Bytes::copy_from_slice(key), version, previous);
                 }
             }

@@ -70,7 +70,7 @@ impl ReadView {
     }
 
     /// Returns the version of a key that the commit at `end` replaced or deleted. Blocking.
-    pub(super) fn version_ended_at(
+    pub(in crate::data_engine) fn version_ended_at(
         &self,
         snapshot: &Snapshot<'_>,
         key: &[u8],

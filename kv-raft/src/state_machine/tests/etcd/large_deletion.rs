@@ -1,5 +1,7 @@
 //! A large deletion leaves the same keys, history, events, leases and sizes as an ordinary one.
 
+use rocksdb::perf::{PerfContext, PerfMetric};
+
 use super::key_index::{KEY_NUMBERS, key, write_randomly};
 use super::*;
 use crate::data_engine::keys;
@@ -133,6 +135,36 @@ async fn pages_of_events_end_anywhere_in_a_large_deletion_and_no_timestamp_shows
     assert!(pages[..5].iter().flatten().all(|change| change.version.is_none() && change.commit == commit));
     let exists_at = |at| view.get_at(&key(29), at).unwrap().is_some();
     assert_eq!([exists_at(Timestamp(commit.0 - 1)), exists_at(commit)], [true, false]);
+}
+
+#[tokio::test]
+async fn a_deleted_range_is_replayed_without_a_seek_for_each_key() {
+    let mut shard = Shard::new();
+    shard.fill(0..400, 10);
+    let before = shard.engine.view(SHARD).unwrap().last_commit();
+    // The put between the ranges is overwritten below, so that it is in the history like the deleted keys.
+    let ranges = [delete_keys(key(0), key(200)), put_key(key(200), 0), delete_keys(key(201), key(400))];
+    let revision = shard.write(txn(ranges)).revision;
+    // RocksDB counts seeks only if it merges several sources.
+    shard.engine.write_out(SHARD).unwrap();
+    shard.engine.flush().await.unwrap();
+    let later = [5, 7, 7, 200, 200];
+    later.into_iter().for_each(|number| shard.fill(number..number + 1, 1));
+
+    let seeks = || PerfContext::default().metric(PerfMetric::SeekChildSeekCount);
+    let (view, earlier_seeks) = (shard.engine.view(SHARD).unwrap(), seeks());
+    let changes = view.changes_after(before, &KeyRange::all(), usize::MAX).unwrap().changes;
+    let replaced = view.replaced(&changes[..400], usize::MAX).unwrap();
+    let events = shard.events(revision, false).unwrap();
+    let replay_seeks = seeks() - earlier_seeks;
+    assert!(replay_seeks < 400, "{replay_seeks} seeks");
+    assert_eq!([changes.len(), events.len()], [400 + later.len(); 2]);
+    for (number, replaced) in replaced.into_iter().enumerate() {
+        let (change, event, is_put) = (&changes[number], &events[number], number == 200);
+        assert_eq!((change.version.is_some(), change.commit), (is_put, shard.commits[&revision]), "key {number}");
+        assert_eq!(event.kv.as_ref().unwrap().version > 0, is_put, "key {number}");
+        assert_eq!([replaced.unwrap().value.len(), event.prev_kv.as_ref().unwrap().value.len()], [10; 2]);
+    }
 }
 
 #[tokio::test]
