@@ -185,6 +185,16 @@ async fn a_node_joined_by_token_encrypts_its_snapshot_and_is_reported_as_unprote
     ensure_none(&node.data_dir())?;
     let status = run(&cluster, "encryption status --wait", 0).await?;
     ensure!(status.contains("in the data directory of node 2."), "{status}");
+    // A finished node reports the current size of its files. Its own job measures them only every ten minutes.
+    let added = node.data_dir().join("log/sparse");
+    fs::File::create(&added)?.set_len(1 << 32)?;
+    wait::until("the status to include a new file", TIMEOUT, async || {
+        let status = status_with(&cluster, "/finished", json!(true)).await?;
+        ensure!(status.pointer("/nodes/1/total_bytes").and_then(Value::as_u64) >= Some(1 << 32), "{status}");
+        Ok(())
+    })
+    .await?;
+    fs::remove_file(added)?;
     let audit = run(&cluster, "audit query -o json", 0).await?;
     ensure!(!audit.contains("FinishReencryption"), "a node wrote plaintext first: {audit}");
     node.kill().await?;

@@ -76,10 +76,21 @@ pub fn log_bytes(shared: &NodeShared) -> io::Result<u64> {
 pub fn other_bytes(directory: &Path) -> u64 {
     let log = directory.join("log");
     let data = directory.join("data");
-    let is_data_file = |path: &Path| {
-        path.parent() == Some(data.as_path()) && path.extension().is_some_and(|found| found == "sst" || found == "blob")
-    };
+    let is_data_file = |path: &Path| path.parent() == Some(data.as_path()) && is_sst_or_blob(path);
     bytes_below(directory, &|path| path == log || is_data_file(path))
+}
+
+/// Returns the size of the log and of RocksDB's SST files, blob files and manifest. It opens no file and takes no lock,
+/// so it does not wait for a write that hangs. Blocking.
+pub(super) fn engine_bytes(directory: &Path) -> u64 {
+    let is_manifest =
+        |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"MANIFEST-"));
+    let is_other = |path: &Path| !is_sst_or_blob(path) && !is_manifest(path);
+    bytes_below(&directory.join("log"), &|_| false) + bytes_below(&directory.join("data"), &is_other)
+}
+
+fn is_sst_or_blob(path: &Path) -> bool {
+    path.extension().is_some_and(|found| found == "sst" || found == "blob")
 }
 
 /// Omits entries that vanish meanwhile, or that the node may not read, such as `lost+found`.

@@ -85,7 +85,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         refused: transport.refused().into_iter().map(refused).collect(),
         known_feature_level: shared.config.known_feature_level,
         noted_feature_level: shared.host.context().data().noted_level(),
-        encryption: super::rewrites::reencryption::status(shared),
+        encryption: super::rewrites::reencryption::status(shared, !asked.brief && !asked.without_sizes),
         is_secured: shared.keyring.connector().is_set(),
         unknown_callers: shared.anonymous_clients.recent().iter().map(ToString::to_string).collect(),
         certificate_expires_ms: shared.keyring.expires_ms(),

@@ -122,7 +122,7 @@ fn table(view: &EncryptionView) -> Grid {
             node.node.into(),
             node.state.into(),
             node.key_generation.map_or(human::NOTHING.to_owned(), |generation| generation.to_string()).into(),
-            // With nothing to rewrite, a node measures its files so rarely that their size would mislead.
+            // With nothing to rewrite, a node of release 0.1.1 measures its files so rarely that their size would mislead.
             if node.pending_bytes == 0 { human::NOTHING.to_owned() } else { size(node.total_bytes) }.into(),
             size(node.pending_bytes).into(),
         ]);

@@ -14,6 +14,7 @@ use kv_node_base::time::now_ms;
 use kv_proto::pb::admin::v1::EncryptionStatus;
 use tokio::time::Instant;
 
+use crate::node::disk_usage;
 use crate::node::shared::NodeShared;
 use crate::security::audit::chain::Event;
 use crate::security::backup_keys;
@@ -137,10 +138,15 @@ fn step(shared: &NodeShared) -> io::Result<bool> {
     Ok(context.log().reencrypt_step()? | context.data().reencrypt_manifest()?)
 }
 
-/// Returns the node's progress for its status report. Blocking.
-pub(in crate::node) fn status(shared: &NodeShared) -> Option<EncryptionStatus> {
-    let status = shared.encryption.status()?;
+/// Returns the node's progress for its status report. A finished job measures rarely, so `with_sizes` replaces its
+/// total by the current one. Blocking.
+pub(in crate::node) fn status(shared: &NodeShared, with_sizes: bool) -> Option<EncryptionStatus> {
+    let mut status = shared.encryption.status()?;
     let config = &shared.config;
+    // The simulation's files are not in the directory.
+    if with_sizes && status.is_finished && !config.is_in_memory() && !cfg!(feature = "sim") {
+        status.total_bytes = disk_usage::engine_bytes(&config.data_dir);
+    }
     // Without a configured file, the node uses the secret that it received for its join token.
     let is_received = config.cluster_secret_file.as_os_str().is_empty();
     let paths = config.cluster_secret_file.canonicalize().ok().zip(config.data_dir.canonicalize().ok());
