@@ -50,6 +50,8 @@ pub(crate) enum SegmentEvent {
     Reached(Timestamp),
     /// No backup leads up to the changes after this timestamp: restoring them takes a new backup.
     Gap(Timestamp),
+    /// The change feed was read, and has returned keys and values of this size.
+    Read(usize),
 }
 
 /// The state in which an archiver finds an archive.
@@ -175,14 +177,18 @@ impl Archive {
         let mut writer = SegmentWriter::new(self.location(), keys, rand::random(), &from, self.now().await?);
         let mut open_round = None;
         loop {
+            let mut read_bytes = 0;
             let polled = feed.poll(FEED_POLL_INTERVAL, |changes| {
                 let now_ms = now_ms();
                 for change in changes {
-                    let entry = stored_entry(change.entry.unwrap_or_default(), now_ms);
+                    let entry = change.entry.unwrap_or_default();
+                    read_bytes += entry.key.len() + entry.value.len();
+                    let entry = stored_entry(entry, now_ms);
                     writer.push(&Entry { deleted: change.deleted, ..entry });
                 }
             });
             polled.await.doing(|| self.doing())?;
+            report(SegmentEvent::Read(read_bytes));
             if writer.is_full() {
                 if !keys.are_current(&admin).await? {
                     return Ok(());

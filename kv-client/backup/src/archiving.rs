@@ -11,6 +11,7 @@
 use std::cell::RefCell;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::future::{AbortHandle, LocalBoxFuture, abortable};
@@ -22,6 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::archive::{Archive, SegmentEvent};
 use crate::error::{BackupError, ErrorContext as _, Result};
+use crate::intake::Intake;
 use crate::keyspaces::{self, is_erased, serves};
 use crate::listing::of_cluster;
 use crate::newest::NewestBackups;
@@ -45,6 +47,9 @@ const ACCESS_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A keyspace is reported as stalled when its next segment is this late.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The interval between estimates of the unread changes.
+const UNREAD_ESTIMATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event that the archiver reports to its caller.
 #[derive(Debug)]
@@ -70,6 +75,9 @@ pub enum KeyspaceEvent<'a> {
     Reached(u32, Timestamp),
     /// These selected keyspaces are not archived, because they have no retention. Reported whenever the set changes.
     LeftOut(&'a BTreeSet<String>),
+    /// The client buffers about this many bytes of all keyspaces' changes, because the archiver is waiting for the
+    /// target. Reported whenever the estimate changes.
+    Unread(usize),
 }
 
 /// Archives the keyspaces in `only`, or all with a retention period, once per `interval` until the future is dropped.
@@ -104,9 +112,13 @@ pub fn archive_with_details<'a>(
     Box::pin(async move {
         let rounds = RefCell::new(Rounds::new(interval, Instant::now()));
         let backups = NewestBackups::default();
-        Archiver { client, target, only, interval, report, details, rounds, backups, followed: RefCell::default() }
-            .run()
-            .await
+        let archiver =
+            Archiver { client, target, only, interval, report, details, rounds, backups, followed: RefCell::default() };
+        tokio::select! {
+            biased;
+            ended = archiver.run() => ended,
+            never = archiver.report_unread() => match never {},
+        }
     })
 }
 
@@ -133,6 +145,7 @@ struct ArchivedKeyspace {
     advanced: Option<Instant>,
     /// Since when the user has lacked the permission to read it.
     forbidden_since: Option<Instant>,
+    intake: Intake,
 }
 
 impl Archiver<'_> {
@@ -193,6 +206,7 @@ impl Archiver<'_> {
                     reached: Timestamp(0),
                     advanced: Some(Instant::now()),
                     forbidden_since: None,
+                    intake: Intake::default(),
                 };
                 self.followed.borrow_mut().insert(id, followed);
             }
@@ -290,6 +304,24 @@ impl Archiver<'_> {
         }
     }
 
+    async fn report_unread(&self) -> Infallible {
+        let mut reported = 0;
+        loop {
+            sleep(UNREAD_ESTIMATE_INTERVAL).await;
+            let now = Instant::now();
+            let bytes: usize = self.followed.borrow().values().map(|one| one.intake.unread_bytes(now)).sum();
+            if std::mem::replace(&mut reported, bytes) != bytes {
+                (self.details)(KeyspaceEvent::Unread(bytes));
+            }
+        }
+    }
+
+    fn update_intake(&self, keyspace_id: u32, update: impl FnOnce(&mut Intake)) {
+        if let Some(own) = self.followed.borrow_mut().get_mut(&keyspace_id) {
+            update(&mut own.intake);
+        }
+    }
+
     fn advance(&self, keyspace_id: u32, at: Timestamp) {
         (self.details)(KeyspaceEvent::Reached(keyspace_id, last_complete_millisecond(at)));
         let mut followed = self.followed.borrow_mut();
@@ -322,10 +354,15 @@ impl Archiver<'_> {
         let on_segment = |event| match event {
             SegmentEvent::Reached(at) => self.advance(keyspace_id, at),
             SegmentEvent::Gap(at) => (self.report)(ArchiveEvent::Begins(&name, at)),
+            SegmentEvent::Read(bytes) => {
+                self.update_intake(keyspace_id, |intake| intake.note_read(bytes, Instant::now()))
+            }
         };
         loop {
             let ended = archive.follow(&self.rounds, &self.backups, on_segment).await;
             self.rounds.borrow_mut().leave(keyspace_id);
+            // The feed is closed.
+            self.update_intake(keyspace_id, |intake| *intake = Intake::default());
             match ended {
                 Err(BackupError::Cluster { error, .. })
                     if matches!(error.service(), None | Some(ServiceError::KeyspaceNotFound { .. })) =>

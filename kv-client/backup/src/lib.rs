@@ -46,6 +46,7 @@ mod archive;
 mod segment_writer;
 mod newest;
 mod rounds;
+mod intake;
 mod timeline;
 mod segment_ends;
 pub mod verify;

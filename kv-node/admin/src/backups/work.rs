@@ -25,6 +25,7 @@ use kv_backup::prune::prune;
 use kv_backup::target::Target;
 use kv_client::latest::as_maintenance;
 use kv_client::{Client, Timestamp};
+use kv_memory::{Class, Owner};
 use kv_node_base::log;
 use kv_node_base::panics::supervise;
 use kv_node_base::time::now_ms;
@@ -349,8 +350,11 @@ impl Worker {
                 archived.has_begun.set(true);
             }
         };
+        let unread = RefCell::new(self.shared.admission.memory().charge(Class::Responses, Owner::default()));
         let details = |event: KeyspaceEvent<'_>| {
-            if let KeyspaceEvent::Reached(keyspace_id, at) = event {
+            if let KeyspaceEvent::Unread(bytes) = event {
+                unread.borrow_mut().set(bytes);
+            } else if let KeyspaceEvent::Reached(keyspace_id, at) = event {
                 let before_ms = archived.reached_ms.borrow_mut().insert(keyspace_id, at.millis()).unwrap_or_default();
                 if at.millis().saturating_sub(before_ms) > INTERRUPTION_MS {
                     archived.is_coverage_stale.set(true);
@@ -373,6 +377,7 @@ impl Worker {
                 }
             })
             .await;
+            unread.borrow_mut().set(0);
             archived.reached_ms.borrow_mut().clear();
             archived.is_coverage_stale.set(true);
             archived.has_begun.set(true);
