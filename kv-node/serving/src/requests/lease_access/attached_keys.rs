@@ -35,8 +35,10 @@ pub fn restrict(
 ) {
     let Request::Etcd(EtcdRequest { call: Some(call), .. }) = request else {
         if let Some(check) = check {
-            let own = header(request).lease_caller.iter().flat_map(|caller| &caller.own).copied().map(LeaseId);
-            check.written_leases = own.chain(check.attachments.keys().copied()).collect();
+            // A grant on `lease:` reaches copied leases, which have no owner but may have the keys of any user.
+            let caller = header(request).lease_caller.iter();
+            let written = caller.flat_map(|caller| caller.own.iter().chain(&caller.own_or_unowned));
+            check.written_leases = written.copied().map(LeaseId).chain(check.attachments.keys().copied()).collect();
         }
         return;
     };

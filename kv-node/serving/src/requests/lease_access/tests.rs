@@ -124,6 +124,22 @@ fn a_grant_ends_the_lease_of_a_user_that_may_write_no_more_than_the_caller() {
 }
 
 #[test]
+fn in_an_etcd_keyspace_a_grant_on_lease_keys_ends_a_lease_only_after_a_check_of_its_keys() {
+    let access = access();
+    let checks_keys = |user, mut request: Request| {
+        let principal = access.user_by_name(user).unwrap();
+        let permissions = CallerPermissions::Bound(Arc::clone(principal));
+        let mut check = permit_user(&mut request, &permissions, KEYSPACE, &|| Ok(())).unwrap();
+        attached_keys::restrict(&mut request, &mut check, principal, KEYSPACE, true);
+        check.is_some_and(|check| check.written_leases.contains(&LEASE))
+    };
+    // A put replaces the lease, and may shorten it.
+    for request in [revoke, grant] {
+        assert_eq!(["web", "legacy", "all"].map(|user| checks_keys(user, request())), [true, true, false]);
+    }
+}
+
+#[test]
 fn a_jwt_or_certificate_owns_leases_as_its_user_or_with_roles_as_its_subject() {
     let owner = |name: &str, roles: &[&str]| {
         let roles = roles.iter().map(|role| (*role).to_owned()).collect();
