@@ -17,7 +17,7 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from nodes import ROOT, Node, await_recovery, run, until
+from nodes import ROOT, Node, run, until
 from ports import redis_port
 from support.programs import APPLICATIONS, PYTHON, Application, Running, started
 from support.redis_cluster import connect, control, create_database, killed, node_id, redis_cluster, transfer_leaders
@@ -193,7 +193,7 @@ class Failover(unittest.TestCase):
             change("drain", number, "--force=quorum")
             yield
             change("undrain", number)
-            await_recovery(self.nodes)
+            until(lambda: control(self.nodes, "doctor"))
 
         # JedisSentinelPool keeps a connection that was borrowed during the event, until its node stops.
         self.check(drained, SUBSCRIBERS - {"jedis-pool"})

@@ -11,7 +11,7 @@ from pathlib import Path
 from playwright.sync_api import Browser, Locator, expect, sync_playwright
 
 from http_client import KEYS, Json, fetch, ok
-from nodes import BINARIES, NET, WAIT_SECONDS, Node, await_catalog, await_recovery, cluster, get, kvctl, until
+from nodes import BINARIES, NET, WAIT_SECONDS, Node, await_catalog, cluster, get, kvctl, until
 from ports import grpc_port, http_port
 from tiers import long_tier
 
@@ -152,7 +152,7 @@ class Console(WithUsers):
         self.open(f"nodes?node={number}")
         self.assert_shows("#replicas", "replica down")
         self.nodes[2].start()
-        await_recovery(self.nodes)
+        until(lambda: kvctl(self.nodes, "doctor"))
 
     def test_a_shard_moves_after_its_preview_and_not_before(self) -> None:
         def holders() -> set[int]:
