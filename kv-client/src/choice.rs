@@ -4,6 +4,9 @@
 //! learn of the new leader first. A leader that was never reachable may be healthy behind a container network or a
 //! tunnel, so the client then has a connected node forward the request.
 //!
+//! The address of a restarted node may be dead, and connecting to it then takes the whole timeout. While another node
+//! may be reachable, an attempt therefore waits only briefly for a connection, which continues in the background.
+//!
 //! Not here: whether to retry a failed attempt (`retry`).
 
 use std::sync::Arc;
@@ -72,7 +75,7 @@ impl Scope {
         let detour = || self.detour(before);
         let live = |replica: &ReplicaRoute| match connection(replica).reachability() {
             Reachability::Up => Some(direct(replica, true)),
-            Reachability::Untried => Some(direct(replica, detour().is_none())),
+            Reachability::Untried => Some(direct(replica, self.is_last_resort(&replica.address))),
             Reachability::Failed | Reachability::Unreachable => None,
         };
         if let Some(choice) = leader.filter(is_fresh).and_then(live) {
@@ -94,7 +97,22 @@ impl Scope {
             .find_map(live)
             .or_else(|| others().find_map(live))
             .or_else(detour)
-            .or_else(|| any().map(|replica| direct(replica, true)))
+            .or_else(|| self.untried_endpoint(before))
+            .or_else(|| any().map(|replica| direct(replica, self.is_last_resort(&replica.address))))
+    }
+
+    /// Returns whether all other nodes and endpoints are unreachable.
+    fn is_last_resort(&self, address: &Arc<str>) -> bool {
+        let is_unreachable = |other: &Arc<str>| self.core.pool.get(other).reachability() == Reachability::Unreachable;
+        self.routes.addresses().iter().all(|other| other == address || is_unreachable(other))
+    }
+
+    /// Returns an endpoint that is not connected, but may be able to forward the request.
+    fn untried_endpoint(&self, before: PreviousAttempts<'_>) -> Option<NodeChoice> {
+        let endpoints = self.core.endpoints().iter().filter(|address| Some(*address) != before.avoid);
+        let mut connections = endpoints.map(|address| self.core.pool.get(address));
+        let connection = connections.find(|node| node.reachability() == Reachability::Untried)?;
+        Some(NodeChoice { is_only: self.is_last_resort(connection.address()), connection, node: None })
     }
 
     /// Returns a connected node that can forward the request.

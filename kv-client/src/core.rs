@@ -59,8 +59,8 @@ impl Core {
         Self { pool, timeouts, budget, sequencer, endpoints, answered, last_routes, cluster, seen: AtomicU64::new(0) }
     }
 
-    /// Returns the addresses for a request that any node can serve: reachable nodes first, starting with the last that
-    /// responded.
+    /// Returns the addresses for a request that any node can serve: connected nodes first and unreachable ones last,
+    /// starting with the last that responded.
     pub(crate) fn addresses(&self, routes: Option<&Routes>) -> Vec<Arc<str>> {
         let first = self.answered.load(Ordering::Relaxed);
         let endpoints = self.endpoints.iter().cycle().skip(first).take(self.endpoints.len());
@@ -70,7 +70,7 @@ impl Core {
                 addresses.push(address.clone());
             }
         }
-        addresses.sort_by_key(|address| !self.pool.get(address).is_available());
+        addresses.sort_by_cached_key(|address| self.pool.get(address).reachability());
         addresses
     }
 

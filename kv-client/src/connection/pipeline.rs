@@ -404,7 +404,7 @@ pub(crate) fn describe(status: &Status) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use futures::FutureExt as _;
     use kv_proto::pb::v1::expiry::When;
     use kv_proto::pb::v1::{self as pb, GetRequest};
@@ -426,6 +426,13 @@ mod tests {
             token: None,
         };
         (link, receiver)
+    }
+
+    /// A stream that its node has ended in order.
+    pub(in crate::connection) fn ended() -> Link {
+        let (link, _queue) = stuck();
+        link.calls.close(false, "the node ended the stream".to_owned());
+        link
     }
 
     async fn call(link: &Link, deadline: Instant) -> ConnectionError {

@@ -183,12 +183,12 @@ struct NodeState {
     mismatch: Option<ServiceError>,
 }
 
-/// Whether this client can reach a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Whether this client can reach a node, from the most to the least likely.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reachability {
     /// The node is connected.
     Up,
-    /// No connection attempt has failed or stalled yet.
+    /// The node is not connected, but no connection attempt has failed or stalled.
     Untried,
     /// The node was reachable until recently, so its successor as leader is probably reachable too.
     Failed,
@@ -283,9 +283,11 @@ impl NodeConnection {
     /// Returns the node's reachability, and starts a probe if one is due.
     pub(crate) fn reachability(&self) -> Reachability {
         let mut state = self.0.state.lock();
-        state.note_failure();
+        let has_ended = state.note_end();
         if !state.circuit.is_open() {
             match &state.link {
+                // A node that stops ends its streams in order, and may return at another IP address.
+                LinkState::Up(_) if has_ended => return Reachability::Untried,
                 LinkState::Up(_) => return Reachability::Up,
                 LinkState::Connecting(connecting) if connecting.since.elapsed() >= FAST_CONNECT_TIMEOUT => {}
                 LinkState::Down | LinkState::Connecting(_) => return Reachability::Untried,
@@ -363,13 +365,15 @@ enum Acquired {
 }
 
 impl NodeState {
-    /// Opens the circuit if the stream has broken.
-    fn note_failure(&mut self) {
-        let LinkState::Up(link) = &self.link else { return };
-        if let Some(closed) = link.closed().filter(|closed| closed.failed) {
-            self.reached = Some(closed.at);
+    /// Returns whether the stream has ended, and opens the circuit if it has broken.
+    fn note_end(&mut self) -> bool {
+        let LinkState::Up(link) = &self.link else { return false };
+        let Some(closed) = link.closed() else { return false };
+        self.reached = Some(closed.at);
+        if closed.failed {
             self.fail(closed.at, closed.why);
         }
+        true
     }
 
     fn fail(&mut self, at: Instant, why: String) {
@@ -393,10 +397,7 @@ impl Node {
             LinkState::Up(link) => match link.closed() {
                 None if link.is_superseded() => channel = Some(link.channel()),
                 None => return Ok(Acquired::Up(link.clone())),
-                Some(closed) => {
-                    state.reached = Some(closed.at);
-                    state.note_failure();
-                }
+                Some(_) => _ = state.note_end(),
             },
             LinkState::Connecting(_) if state.circuit.is_open() => return Err(self.open(WAIT_MIN)),
             LinkState::Connecting(connecting) => return Ok(Acquired::Connecting(connecting.clone())),
@@ -537,4 +538,18 @@ fn speaks_otherwise(status: &Status) -> bool {
     let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
     let reasons = causes.filter_map(|error| error.downcast_ref::<h2::Error>()?.reason());
     reasons.into_iter().any(|reason| reason == h2::Reason::FRAME_SIZE_ERROR)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connection::pipeline::tests::ended;
+
+    #[tokio::test]
+    async fn a_node_that_has_ended_its_stream_is_not_connected_but_may_be_called() {
+        let pool = NodePool::new(ConnectionOptions::default());
+        let node = pool.get("nowhere:7001");
+        node.0.state.lock().link = LinkState::Up(Arc::new(ended()));
+        assert_eq!((node.reachability(), node.is_available()), (Reachability::Untried, true));
+    }
 }

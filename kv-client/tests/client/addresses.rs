@@ -63,6 +63,21 @@ async fn a_client_that_reaches_no_advertised_address_falls_back_to_its_endpoint(
 }
 
 #[tokio::test]
+async fn a_client_that_has_lost_its_only_connection_does_not_wait_for_a_dead_address() {
+    let mut cluster = Fake::hashed(3, 1);
+    let client = client_of(&[&cluster.address(1), &cluster.address(3)]).cluster_id(fake::CLUSTER).build_lazy().unwrap();
+    // As in a rolling update, when the names of restarted nodes still resolve to their former IP addresses.
+    let silent = Silent::start();
+    cluster.with(|inner| inner.addresses.extend([2, 3].map(|node| (node, silent.address.clone()))));
+    client.put("a", "1").await.unwrap();
+    cluster.kill(1);
+    cluster.lead(2, 2);
+    // This client has no connect timeout.
+    client.put("a", "2").await.unwrap();
+    assert!(cluster.sent().last().is_some_and(|sent| sent.node == 3 && sent.onward));
+}
+
+#[tokio::test]
 async fn a_reachable_leader_is_contacted_directly() {
     let cluster = Fake::hashed(3, 3);
     let client = client_of(&[&cluster.address(1)]).build().await.unwrap();

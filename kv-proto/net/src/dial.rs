@@ -158,8 +158,10 @@ async fn connect(endpoint: &Endpoint, settings: Settings<'_>) -> Result<Channel,
 mod tcp {
     use std::error::Error;
     use std::io;
+    use std::time::Duration;
 
-    use futures::FutureExt as _;
+    use futures::stream::FuturesUnordered;
+    use futures::{FutureExt as _, StreamExt as _};
     use hyper_util::client::legacy::connect::HttpConnector;
     use hyper_util::client::legacy::connect::dns::Name;
     use tokio_util::either::Either;
@@ -169,6 +171,41 @@ mod tcp {
     use super::{Settings, TCP_KEEPALIVE, Watch};
     use crate::names;
     use crate::tls::connector::{Connector, HandshakeError};
+
+    /// The delay before each further attempt to open a socket, as in Happy Eyeballs (RFC 8305).
+    const HEDGE_DELAY: Duration = Duration::from_millis(250);
+
+    /// The further attempts that fit into the default connect timeout.
+    const HEDGES_MAX: u32 = 3;
+
+    /// Makes further attempts while the first gets no answer, and returns the first success, or the first attempt's
+    /// error. A load balancer, such as a Kubernetes Service, picks a backend for each socket, and may pick a dead one.
+    pub(super) async fn hedged<T, E, F: Future<Output = Result<T, E>>>(
+        attempt: impl Fn() -> F,
+        may_hedge: impl Fn() -> bool,
+    ) -> Result<T, E> {
+        let (attempt, may_hedge) = (&attempt, &may_hedge);
+        let mut hedges = FuturesUnordered::new();
+        for number in 1..=HEDGES_MAX {
+            hedges.push(async move {
+                tokio::time::sleep(HEDGE_DELAY * number).await;
+                if may_hedge() { attempt().await.ok() } else { None }
+            });
+        }
+        let first_success = async {
+            while let Some(connected) = hedges.next().await {
+                if connected.is_some() {
+                    return connected;
+                }
+            }
+            None
+        };
+        tokio::select! {
+            biased;
+            result = attempt() => result,
+            Some(connected) = first_success => Ok(connected),
+        }
+    }
 
     pub(super) async fn connect(
         endpoint: &Endpoint,
@@ -190,7 +227,11 @@ mod tcp {
             let (sockets, tls, watch) = (sockets.clone(), tls.clone(), watch.clone());
             async move {
                 let host = uri.host().unwrap_or_default().to_owned();
-                let socket = sockets.oneshot(uri).await.map_err(io::Error::other)?.into_inner();
+                let address = uri.authority().map(ToString::to_string).unwrap_or_default();
+                // Further attempts would only occupy the threads of a slow resolver.
+                let is_resolved = move || names::unanswered_lookup(&address).is_none();
+                let socket = hedged(move || sockets.clone().oneshot(uri.clone()), is_resolved).await;
+                let socket = socket.map_err(io::Error::other)?.into_inner();
                 let stream = match tls {
                     Some(tls) => Either::Left(Box::new(tls.connect(&host, socket).await?)),
                     None => Either::Right(socket),
@@ -239,6 +280,27 @@ fn innermost(error: &(dyn std::error::Error + 'static)) -> DialError {
 #[cfg(all(test, not(feature = "sim")))]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unanswered_attempt_to_connect_is_hedged_and_only_its_own_error_counts() {
+        // Each attempt has a duration in milliseconds, and a result.
+        let run = async |attempts: [(u64, Result<u8, u8>); 4], may_hedge: bool| {
+            let (started, attempts) = (tokio::time::Instant::now(), std::cell::RefCell::new(attempts.into_iter()));
+            let attempt = || {
+                let (ms, result) = attempts.borrow_mut().next().unwrap();
+                async move {
+                    tokio::time::sleep(Duration::from_millis(ms)).await;
+                    result
+                }
+            };
+            (tcp::hedged(attempt, || may_hedge).await, started.elapsed().as_millis() / 10)
+        };
+        let third_succeeds = [(1000, Err(1)), (0, Err(2)), (10, Ok(3)), (0, Ok(4))];
+        assert_eq!(run(third_succeeds, true).await, (Ok(3), 51));
+        assert_eq!(run(third_succeeds, false).await, (Err(1), 100));
+        assert_eq!(run([(1000, Err(1)), (0, Err(2)), (0, Err(3)), (1000, Ok(4))], true).await, (Err(1), 100));
+        assert_eq!(run([(10, Err(1)), (0, Ok(2)), (0, Ok(3)), (0, Ok(4))], true).await, (Err(1), 1));
+    }
 
     #[tokio::test]
     async fn a_refused_connection_and_an_invalid_address_have_readable_errors() {
