@@ -236,6 +236,15 @@ impl Pair {
         Ok(self.follower(source, &linked))
     }
 
+    /// Returns whether the standby cluster has a keyspace of this name that takes local writes.
+    ///
+    /// # Errors
+    /// If that cluster does not respond.
+    pub async fn has_local_keyspace(&self, name: &str) -> Result<bool> {
+        let keyspaces = keyspaces(&self.target.client).await?;
+        Ok(keyspaces.iter().any(|keyspace| keyspace.name == name && standby_link(keyspace).is_none()))
+    }
+
     /// Returns the follower for a linked keyspace.
     pub(crate) fn follower(&self, source: &Keyspace, linked: &Keyspace) -> Follower {
         let link = linked.link.clone().unwrap_or_default();

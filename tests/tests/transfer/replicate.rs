@@ -310,23 +310,26 @@ async fn a_promoted_standby_has_exactly_the_writes_up_to_its_reported_timestamp(
 
 #[ignore = "long tier: waits 30 s for the replicator's next attempt"]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_keyspace_is_replicated_without_a_restart_once_the_cause_is_gone() -> Result<()> {
+async fn a_refused_keyspace_is_replicated_once_the_local_one_is_deleted_but_not_when_it_drains() -> Result<()> {
     let sites = Sites::start(1).await?;
-    let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
-    kvctl::expect(&sites.source.endpoints(), &["keyspace", "create", "orders"], 0).await?;
+    let standby = sites.target.client().await?;
+    for (cluster, name) in [(&sites.source, "orders"), (&sites.source, "users"), (&sites.target, "users")] {
+        kvctl::expect(&cluster.endpoints(), &["keyspace", "create", name], 0).await?;
+    }
     standby.put("mine", "x").await?;
+    standby.keyspace("users").put("mine", "x").await?;
     let running = sites.run(&[])?;
-    wait::until("the other keyspace to be replicated", TIMEOUT, || async {
+    let is_following = async |name: &str| {
         let status = sites.status().await?;
-        ensure!(
-            status["keyspaces"][0]["name"] == "orders" && status["keyspaces"][0]["state"] == "following",
-            "{status}"
-        );
+        let mut keyspaces = status["keyspaces"].as_array().into_iter().flatten();
+        ensure!(keyspaces.any(|keyspace| keyspace["name"] == name && keyspace["state"] == "following"), "{status}");
         Ok(())
-    })
-    .await?;
+    };
+    wait::until("the other keyspace to be replicated", TIMEOUT, || is_following("orders")).await?;
     standby.delete("mine").await?;
-    sites.caught_up(&client).await?;
+    kvctl::expect(&sites.target.endpoints(), &["keyspace", "delete", "users", "--yes"], 0).await?;
+    wait::until("the deleted keyspace to be replicated", TIMEOUT, || is_following("users")).await?;
+    standby.put("mine", "y").await?;
     kvctl::stop(running).await?;
     tokio::try_join!(sites.source.finish(), sites.target.finish()).map(drop)
 }

@@ -253,6 +253,10 @@ impl Context {
             if known.is_settled(&id) {
                 continue;
             }
+            // A local keyspace that the standby once refused to give up may be empty now, but still be in use.
+            if known.is_protected(&id) && pair.has_local_keyspace(&keyspace.name).await.unwrap_or(true) {
+                continue;
+            }
             match check_recreated(pair, &keyspace, terms).and_then(|()| pair.follow(&keyspace, terms)).await {
                 Ok(follower) => {
                     if let Some(why) = merge_obstacle(&keyspace).filter(|_| terms.merges) {
@@ -274,6 +278,9 @@ impl Context {
                         | MirrorError::NotYet(_)
                         | MirrorError::Overtaken(_) => String::new(),
                     };
+                    if matches!(error, MirrorError::Refused { .. }) {
+                        known.protect(id.clone());
+                    }
                     if known.refuse(id, &cause(&error)) {
                         self.output.note(&format!("{error}: the keyspace is not replicated{advice}"));
                     }

@@ -1,7 +1,8 @@
 //! Remembers the outcome for each keyspace of the primary between the discovery rounds of `kvctl replicate run`.
 //!
 //! Invariants: a refused keyspace is tried again in every round, because an operator may have removed the cause. Its
-//! refusal is reported again only if the cause has changed.
+//! refusal is reported again only if the cause has changed. A retry never takes over a keyspace that was refused for
+//! its data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +16,8 @@ pub(super) struct Discovered {
     settled: BTreeSet<SourceKeyspace>,
     /// The cause of each keyspace's last refusal.
     refusals: BTreeMap<SourceKeyspace, String>,
+    /// The keyspaces that wait until the standby's own keyspace of their name is deleted or linked by an operator.
+    protected: BTreeSet<SourceKeyspace>,
 }
 
 impl Discovered {
@@ -25,6 +28,14 @@ impl Discovered {
 
     pub(super) fn is_settled(&self, keyspace: &SourceKeyspace) -> bool {
         self.settled.contains(keyspace)
+    }
+
+    pub(super) fn is_protected(&self, keyspace: &SourceKeyspace) -> bool {
+        self.protected.contains(keyspace)
+    }
+
+    pub(super) fn protect(&mut self, keyspace: SourceKeyspace) {
+        self.protected.insert(keyspace);
     }
 
     /// Ends the attempts for a keyspace. Returns false if they had already ended.
