@@ -40,6 +40,11 @@ pub(super) fn add(records: &Records, tenant_name: &str, keyspace: &mut Keyspace)
     if keyspace.state() == KeyspaceState::Deleting {
         return Err(refused(format!("keyspace {name:?} is being deleted, so it cannot get a tenant")));
     }
+    if keyspace.is_staging() {
+        return Err(refused(format!(
+            "keyspace {name:?} will replace another keyspace, and then takes that one's tenant"
+        )));
+    }
     let copy = format!("create a keyspace of tenant {tenant_name:?}, and copy the keys there");
     if tenant.is_sealed {
         return Err(refused(format!(
