@@ -233,7 +233,8 @@ settings! {
     worker_threads: u32 = 0, plain "NUMBER", OnRestart,
         "Threads for requests and consensus; 0: one per CPU core";
     memory_budget: u64 = 0, size "SIZE", OnRestart,
-        "Total memory that the process may use; 0: half of the machine's memory or of a lower cgroup limit";
+        "Memory that the node plans to use, so allow the process 25% more; \
+         0: half of the machine's memory or of a lower cgroup limit";
     log_cache: u64 = 0, size "SIZE", OnRestart,
         "Memory for caching the Raft logs of all shards; 0: an eighth of memory_budget, \
          at most 1GiB if that is automatic";

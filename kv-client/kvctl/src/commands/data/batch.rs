@@ -28,7 +28,7 @@ use crate::io::progress::Progress;
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = FORMAT)]
 pub(crate) struct BatchArgs {
-    /// A file of writes; `-` for standard input
+    /// A file with one write per line, such as `put KEY VALUE` (syntax below); `-` for standard input
     file: PathBuf,
     /// Apply all writes atomically, with conditions and adds; the keys may span shards
     #[arg(long)]

@@ -33,7 +33,7 @@ const VALUE_CHARS_MAX: usize = 60;
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = FORMAT)]
 pub(crate) struct TxnArgs {
-    /// A file of commands; `-` for standard input
+    /// A file with one command per line, such as `get KEY` (syntax below); `-` for standard input
     file: PathBuf,
 }
 
