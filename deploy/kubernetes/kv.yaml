@@ -1,4 +1,4 @@
-# Generated from deploy/helm/kv by scripts/manifests (600e9c231ad5a7a0).
+# Generated from deploy/helm/kv by scripts/manifests (76e9f2f86d6a6da9).
 # A secure three-node cluster. It needs the Secret `kv` and your image. See docs/kubernetes.md.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
