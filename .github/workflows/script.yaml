@@ -27,7 +27,7 @@ jobs:
     runs-on: ${{ inputs.runner || 'ubuntu-24.04' }}
     timeout-minutes: 360
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Tests mount loop devices and keep their data in /dev/shm. The init process reaps orphaned nodes.
       options: --privileged --init --volume /dev:/dev
     env:
@@ -43,10 +43,24 @@ jobs:
           git config --global --add safe.directory '*'
           rustup component add clippy rustfmt
           apt-get update
-          apt-get install --yes --no-install-recommends default-jdk-headless maven python3-venv zstd
+          apt-get install --yes --no-install-recommends python3-venv zstd
       - uses: actions/setup-node@v5
         with:
           node-version: 20
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
+      - name: Install Maven
+        env:
+          VERSION: 3.10.3
+          SHA256: b1700e1b386c37af31b844749c33b478b7074646af6bd7f399eede47538176a1
+        run: |
+          curl --fail --silent --show-error --location --output /tmp/maven.tar.gz \
+            "https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/$VERSION/apache-maven-$VERSION-bin.tar.gz"
+          echo "$SHA256  /tmp/maven.tar.gz" | sha256sum --check
+          tar -xzf /tmp/maven.tar.gz -C /opt
+          ln -s "/opt/apache-maven-$VERSION/bin/mvn" /usr/local/bin/mvn
       - uses: actions/setup-go@v6
         with:
           go-version-file: kv-client/go/go.mod

@@ -6,7 +6,7 @@ source "$ROOT/scripts/lib/cache.sh"
 
 NPM_REMEDY="Install Node.js with npm, and check that npm reaches its registry ('npm ping')."
 GO_REMEDY="Install Go, and check that it reaches the module proxy that 'go env GOPROXY' names."
-MAVEN_REMEDY="Install a JDK and Maven, and check that Maven reaches Maven Central or your mirror."
+MAVEN_REMEDY="Install JDK 25 and Maven 3.10, and check that Maven reaches Maven Central or your mirror."
 # Maven's messages for a failed download, and those of `limited`.
 MAVEN_DOWNLOAD_ERRORS='[Cc]ould not (transfer|resolve|be resolved)|[Ff]ail(ed|ure) to transfer|TEST_INSTALL_SECONDS|mvn is not installed'
 
@@ -39,11 +39,11 @@ install_go_modules() {
     done
 }
 
-# Maven 3.8 waits half an hour for a response, and does not lock its local repository.
+# By default, Maven waits half an hour for a response. The lock keeps concurrent runs from downloading the same files.
 run_maven() (
     mkdir -p "$TOOLS" && exec 3>"$TOOLS/maven.lock" && flock 3 || return
     MAVEN_OPTS="-XX:TieredStopAtLevel=1 -XX:+UseSerialGC ${MAVEN_OPTS:-}" limited mvn --batch-mode --quiet \
-        -Daether.connector.requestTimeout=45000 -Dmaven.wagon.rto=45000 -Dmaven.wagon.http.retryHandler.count=1 "$@" 3>&-
+        -Daether.transport.http.requestTimeout=45000 -Daether.transport.http.retryHandler.count=1 "$@" 3>&-
 )
 
 # maven NAME ARGUMENT...: for goals that download NAME and also build. Any other failure than a download's returns 1.
@@ -65,5 +65,5 @@ install_jars() {
 }
 
 copy_jars() {
-    run_maven --file "$2" org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies "-DoutputDirectory=$1"
+    run_maven --file "$2" org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies "-DoutputDirectory=$1"
 }
