@@ -46,7 +46,7 @@ jobs:
           apt-get install --yes --no-install-recommends python3-venv zstd
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: actions/setup-java@v5
         with:
           distribution: temurin

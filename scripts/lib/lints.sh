@@ -2,7 +2,7 @@
 # The lints of languages other than Rust. Sourced after suites.sh.
 
 # They check JavaScript and the console's style sheet.
-NPM_TOOLS=(typescript@7.1.2 @biomejs/biome@2.6.11)
+NPM_TOOLS=(typescript@7.1.2 @biomejs/biome@2.6.13)
 NPM_TOOLS_DIRECTORY="$TOOLS/npm-$(cache_key <<<"${NPM_TOOLS[*]}")"
 
 # The lint of C++ needs the headers that the build generates.

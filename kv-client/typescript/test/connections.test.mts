@@ -5,7 +5,6 @@ import { execFile } from "node:child_process";
 import { createRequire } from "node:module";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
 import { inspect, promisify } from "node:util";
 import { Metadata, status } from "@grpc/grpc-js";
 import { ClosedError, connect, KvError } from "kv-client";
@@ -20,7 +19,7 @@ test("import and require give the same classes", () => {
 
 test("where nothing listens, each endpoint is named with its cause", async (t) => {
     const dead = [await deadAddress(t), await deadAddress(t)];
-    const message = new RegExp(dead.map((address) => `(?=.*${address}: connect ECONNREFUSED)`).join(""));
+    const message = new RegExp(dead.map((address) => `(?=.*${RegExp.escape(address)}: connect ECONNREFUSED)`).join(""));
     await assert.rejects(connect(dead, PATIENT), { name: "UnreachableError", reason: "UNREACHABLE", message });
 });
 
@@ -73,7 +72,7 @@ test("close fails what is under way by what may have become of it, and all that 
 test("a program ends by itself once it has closed its client, whatever it had begun", async (t) => {
     const [{ endpoints, tell }, watched, silent] = await Promise.all([fake(t), Mock.start(t), mute(t)]);
     await tell("reply n1 hold");
-    const program = fileURLToPath(new URL("untidy.mjs", import.meta.url));
+    const program = `${import.meta.dirname}/untidy.mjs`;
     const given = [program, `${endpoints},${silent.address}`, watched.address, silent.address];
     assert.deepEqual(await promisify(execFile)(process.execPath, given, { timeout: 60_000 }), {
         stdout: "",

@@ -6,7 +6,7 @@ import { test } from "node:test";
 import { context, SpanKind, SpanStatusCode } from "@opentelemetry/api";
 import { AsyncLocalStorageContextManager } from "@opentelemetry/context-async-hooks";
 import { DataPointType, MeterProvider, MetricReader } from "@opentelemetry/sdk-metrics";
-import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
+import { InMemorySpanExporter, SimpleSpanProcessor, TracerProvider } from "@opentelemetry/sdk-trace";
 import { AbortError, connect, type Hook, KeyspaceNotFoundError } from "kv-client";
 import { openTelemetryHook } from "kv-client/otel";
 import { Mock, refusal } from "./mock.mjs";
@@ -53,7 +53,7 @@ test("renewals do not inherit the async context of the caller", async (t) => {
 test("OpenTelemetry gets spans and metrics, and the node gets the context", async (t) => {
     context.setGlobalContextManager(new AsyncLocalStorageContextManager().enable());
     const exporter = new InMemorySpanExporter();
-    const tracerProvider = new BasicTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] });
+    const tracerProvider = new TracerProvider({ spanProcessors: [new SimpleSpanProcessor({ exporter })] });
     const reader = new ManualReader();
     const hooks = [openTelemetryHook({ tracerProvider, meterProvider: new MeterProvider({ readers: [reader] }) })];
     const node = await Mock.start(t);

@@ -7,7 +7,7 @@ import { execFile } from "node:child_process";
 import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { fileURLToPath, pathToFileURL } from "node:url";
+import { pathToFileURL } from "node:url";
 import { promisify } from "node:util";
 import { connect } from "kv-client";
 import { variable } from "./support.mjs";
@@ -15,7 +15,7 @@ import { variable } from "./support.mjs";
 const CLONE = variable("KV_CLONE");
 const [ENDPOINT = ""] = variable("KV_ENDPOINTS").split(",");
 const README = readFileSync(join(CLONE, "kv-client/typescript/README.md"), "utf8");
-const TSC = fileURLToPath(new URL("../../node_modules/.bin/tsc", import.meta.url));
+const TSC = join(import.meta.dirname, "../../node_modules/.bin/tsc");
 
 /** What blocks print, by their headings. */
 const PRINTED: Record<string, RegExp> = {

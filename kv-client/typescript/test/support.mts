@@ -39,7 +39,8 @@ export async function fake(t: TestContext, nodes = "1"): Promise<Fake> {
     const lines = createInterface({ input: child.stdout })[Symbol.asyncIterator]();
     const tell = async (command: string): Promise<{ endpoints: string[]; sent: string[] }> => {
         child.stdin.write(`${command}\n`);
-        const answer = JSON.parse((await lines.next()).value);
+        const { value: line } = await lines.next();
+        const answer = JSON.parse(line ?? assert.fail("kv-spec exited without a response"));
         assert.equal(answer.error, undefined);
         return answer;
     };

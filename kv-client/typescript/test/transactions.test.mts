@@ -149,7 +149,10 @@ test("a transaction whose time runs out in a read says who was asked", async (t)
     await tell("kill n1");
     // It ends after its read has failed, and so after the time is up.
     const reading = kv.transaction((tx) => tx.get("a").finally(() => setTimeout(100)), { timeoutMs: 300 });
-    await assert.rejects(reading, { reason: "DEADLINE_EXCEEDED", message: new RegExp(endpoints.join()) });
+    await assert.rejects(reading, {
+        reason: "DEADLINE_EXCEEDED",
+        message: new RegExp(RegExp.escape(endpoints.join())),
+    });
 });
 
 test("a claim is taken back also if that takes longer than its caller waits", async (t) => {

@@ -28,9 +28,8 @@ export class Changes {
         this.#next ??= this.#read();
         if (!this.#hasArrived) {
             // A fresh promise, because each race on the pending read would add a handler that stays while it is idle.
-            const arrival = new Promise<void>((resolve) => {
-                this.#wake = resolve;
-            });
+            const { promise: arrival, resolve } = Promise.withResolvers<void>();
+            this.#wake = resolve;
             await race(arrival, until, []);
             const { position } = this.#watch;
             // If that position includes a commit, the commit arrives within this turn of the event loop.

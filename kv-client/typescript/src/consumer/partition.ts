@@ -103,9 +103,8 @@ export class PartitionReader {
         receipt: Omit<Receipt, "settle">,
         signal: AbortSignal,
     ): Promise<Entry | undefined> {
-        const settled = new Promise<bigint>((settle) => {
-            this.#member.offer(this.#number, { delivery: new Delivery(events, this.#number, { ...receipt, settle }) });
-        });
+        const { promise: settled, resolve: settle } = Promise.withResolvers<bigint>();
+        this.#member.offer(this.#number, { delivery: new Delivery(events, this.#number, { ...receipt, settle }) });
         const version = await race(settled, Number.POSITIVE_INFINITY, [signal]);
         if (version === undefined) {
             if (!this.#member.ready.delete(this.#number)) {
