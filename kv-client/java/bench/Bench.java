@@ -107,7 +107,7 @@ public final class Bench {
                 long began = now;
                 CompletableFuture<Boolean> counted = call.get().handle((answer, error) -> count(began, error == null));
                 if (!counted.isDone()) {
-                    var unused = counted.thenRun(this::next);
+                    var _ = counted.thenRun(this::next);
                     return;
                 }
             }

@@ -49,7 +49,7 @@ final class Configuration implements AutoCloseable {
         try {
             for (Commit commit : changes) {
                 commit.events().forEach(this::apply);
-                if (commit.events().get(0).version() >= version) {
+                if (commit.events().getFirst().version() >= version) {
                     return;
                 }
             }

@@ -17,15 +17,12 @@ final class Counting {
 
     static void run(KvClient kv) {
         kv.delete(COUNT);
-        ExecutorService threads = Executors.newCachedThreadPool();
-        try {
+        try (ExecutorService threads = Executors.newVirtualThreadPerTaskExecutor()) {
             var workers = Stream.generate(() -> CompletableFuture.runAsync(() -> addOne(kv), threads))
                     .limit(3)
                     .toList();
             workers.forEach(CompletableFuture::join);
             System.out.println(workers.size() + " workers counted to " + count(kv));
-        } finally {
-            threads.shutdown();
         }
         kv.delete(COUNT);
     }

@@ -67,7 +67,7 @@ public final class Driver {
 
     private void serve(Fields request) {
         JsonElement id = request.json().get("id");
-        var unused = completedFuture(request)
+        var _ = completedFuture(request)
                 .thenCompose(this::run)
                 .handle((ok, error) -> error == null
                         ? Fields.answer("id", id, "ok", ok)

@@ -83,46 +83,41 @@ record Fields(JsonObject json) {
     }
 
     private static JsonElement encode(Object value) {
-        if (value instanceof JsonElement element) {
-            return element;
-        } else if (value instanceof Optional<?> maybe) {
-            return maybe.map(Fields::encode).orElse(JsonNull.INSTANCE);
-        } else if (value instanceof List<?> list) {
-            JsonArray array = new JsonArray();
-            list.forEach(item -> array.add(encode(item)));
-            return array;
-        } else if (value instanceof Entry entry) {
-            return answer("key", entry.key(), "value", entry.value(), "version", entry.version());
-        } else if (value instanceof Event event) {
-            return answer(
-                    "key",
-                    event.key(),
-                    "value",
-                    event.value(),
-                    "version",
-                    event.version(),
-                    "previous",
-                    event.previous());
-        } else if (value instanceof Claim claim) {
-            return answer("owner", claim.owner(), "mode", claim.mode(), "token", claim.token(), "holds", claim.holds());
-        } else if (value instanceof KeyspaceInfo info) {
-            String kind = info.kind().name().toLowerCase(Locale.ROOT);
-            JsonObject object = answer("name", info.name(), "kind", kind, "retention_ms", info.retention());
-            object.addProperty("shards", info.shards());
-            object.addProperty("replicas", info.replicas());
-            return object;
-        } else if (value instanceof Leader leader) {
-            return answer("value", leader.value(), "token", leader.token());
-        } else if (value instanceof Bytes bytes) {
-            return new JsonPrimitive(new String(bytes.toArray(), ISO_8859_1));
-        } else if (value instanceof Duration time) {
-            return new JsonPrimitive(time.toMillis());
-        } else if (value instanceof Boolean flag) {
-            return new JsonPrimitive(flag);
-        } else if (value instanceof Integer number) {
-            return new JsonPrimitive(number);
-        }
-        return new JsonPrimitive(value.toString());
+        return switch (value) {
+            case JsonElement element -> element;
+            case Optional<?> maybe -> maybe.map(Fields::encode).orElse(JsonNull.INSTANCE);
+            case List<?> list -> {
+                JsonArray array = new JsonArray();
+                list.forEach(item -> array.add(encode(item)));
+                yield array;
+            }
+            case Entry entry -> answer("key", entry.key(), "value", entry.value(), "version", entry.version());
+            case Event event ->
+                answer(
+                        "key",
+                        event.key(),
+                        "value",
+                        event.value(),
+                        "version",
+                        event.version(),
+                        "previous",
+                        event.previous());
+            case Claim claim ->
+                answer("owner", claim.owner(), "mode", claim.mode(), "token", claim.token(), "holds", claim.holds());
+            case KeyspaceInfo info -> {
+                String kind = info.kind().name().toLowerCase(Locale.ROOT);
+                JsonObject object = answer("name", info.name(), "kind", kind, "retention_ms", info.retention());
+                object.addProperty("shards", info.shards());
+                object.addProperty("replicas", info.replicas());
+                yield object;
+            }
+            case Leader leader -> answer("value", leader.value(), "token", leader.token());
+            case Bytes bytes -> new JsonPrimitive(new String(bytes.toArray(), ISO_8859_1));
+            case Duration time -> new JsonPrimitive(time.toMillis());
+            case Boolean flag -> new JsonPrimitive(flag);
+            case Integer number -> new JsonPrimitive(number);
+            default -> new JsonPrimitive(value.toString());
+        };
     }
 
     Scan scan() {

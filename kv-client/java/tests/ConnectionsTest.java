@@ -34,6 +34,8 @@ final class ConnectionsTest {
                             Path.of(System.getProperty("java.home"), "bin", "java")
                                     .toString(),
                             "-XX:TieredStopAtLevel=1",
+                            "--enable-native-access=ALL-UNNAMED",
+                            "--sun-misc-unsafe-memory-access=allow",
                             "-Djdk.net.hosts.file=" + hosts,
                             "-cp",
                             System.getProperty("java.class.path"),

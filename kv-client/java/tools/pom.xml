@@ -8,11 +8,11 @@
   <packaging>pom</packaging>
 
   <dependencies>
-    <!-- The linter; the last one that runs on Java 17. -->
+    <!-- The linter. -->
     <dependency>
       <groupId>com.google.errorprone</groupId>
       <artifactId>error_prone_core</artifactId>
-      <version>2.42.0</version>
+      <version>2.54.0</version>
     </dependency>
     <!-- Checks what may be null. -->
     <dependency>
@@ -36,13 +36,13 @@
     <dependency>
       <groupId>com.google.code.gson</groupId>
       <artifactId>gson</artifactId>
-      <version>2.14.0</version>
+      <version>2.15.0</version>
     </dependency>
     <!-- The OpenTelemetry SDK with in-memory exporters, for the tests of OpenTelemetryListener. -->
     <dependency>
       <groupId>io.opentelemetry</groupId>
       <artifactId>opentelemetry-sdk-testing</artifactId>
-      <version>1.68.0</version>
+      <version>1.69.1</version>
     </dependency>
   </dependencies>
 </project>

@@ -265,7 +265,7 @@ final class Execute {
             routes.merge(refusal.hint);
         } else if (choice != null && choice.node().standing() != Node.Standing.BEYOND) {
             // Only of one that was reached before: another may lead all the same.
-            Bytes first = operation.keys().get(0);
+            Bytes first = operation.keys().getFirst();
             Routes.Route route = operation.target() == Operation.Target.POSITION ? routes.at(first) : routes.of(first);
             if (route != null && route.leader == choice.id()) {
                 route.leader = 0;

@@ -24,7 +24,7 @@ final class Futures {
 
     /** Ends a chain: one of the two is called. */
     static <T> void then(CompletionStage<T> stage, Consumer<T> done, Consumer<Throwable> failed) {
-        var unused = stage.handle((value, error) -> {
+        var _ = stage.handle((value, error) -> {
             try {
                 if (error == null) {
                     done.accept(value);

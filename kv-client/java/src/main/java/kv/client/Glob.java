@@ -53,7 +53,7 @@ final class Glob {
                 listed.add(rest.nextInt() + ESCAPED);
             }
         }
-        boolean isNegated = !listed.isEmpty() && listed.get(0) == '^';
+        boolean isNegated = !listed.isEmpty() && listed.getFirst() == '^';
         int index = isNegated ? 1 : 0;
         while (index < listed.size()) {
             int last = index + 2 < listed.size() && listed.get(index + 1) == '-' ? index + 2 : index;

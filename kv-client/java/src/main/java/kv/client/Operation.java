@@ -51,9 +51,9 @@ record Operation(
     /** The shard to ask; null in a hole of the routes. */
     Routes.@Nullable Route locate(Routes routes) {
         if (target == Target.POSITION) {
-            return routes.at(keys.get(0));
+            return routes.at(keys.getFirst());
         }
-        Routes.Route first = routes.of(keys.get(0));
+        Routes.Route first = routes.of(keys.getFirst());
         if (first != null && target == Target.ONE_SHARD) {
             for (Bytes key : keys.subList(1, keys.size())) {
                 Routes.Route other = routes.of(key);

@@ -147,7 +147,7 @@ final class RouteCache {
             return job.repeat(() -> {
                 if (!rest.hasNext() || (deadline.isOver() && !troubles.tell().isEmpty())) {
                     // If all are of another cluster, this client was told the wrong one.
-                    throw strangers.size() == nodes.size() ? strangers.get(0) : troubles.cause();
+                    throw strangers.size() == nodes.size() ? strangers.getFirst() : troubles.cause();
                 }
                 Node node = rest.next();
                 var routes = list(job, node, rest.hasNext() ? deadline.within(nodeTimeout) : deadline)

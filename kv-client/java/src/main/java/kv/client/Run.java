@@ -121,7 +121,7 @@ final class Run {
         }
         Bytes end = found.size() < wanted
                 ? range.end()
-                : new Bytes(found.get(found.size() - 1).key().wire.concat(ByteString.copyFrom(new byte[1])));
+                : new Bytes(found.getLast().key().wire.concat(ByteString.copyFrom(new byte[1])));
         return footprint.read(new KeyRange(range.start(), end), found, pages.size());
     }
 

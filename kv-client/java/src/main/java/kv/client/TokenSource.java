@@ -68,7 +68,7 @@ final class TokenSource {
     /** The cached token, without waiting. Starts a load if it is stale. */
     String current() {
         if (loading == null && System.nanoTime() - staleAt > 0) {
-            var unused = joinLoad();
+            var _ = joinLoad();
         }
         return token;
     }

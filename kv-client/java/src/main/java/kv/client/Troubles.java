@@ -39,6 +39,6 @@ final class Troubles {
                     "no node is reachable: " + tell(),
                     false);
         }
-        return answers.stream().filter(answer -> !answer.passes()).findFirst().orElse(answers.get(0));
+        return answers.stream().filter(answer -> !answer.passes()).findFirst().orElse(answers.getFirst());
     }
 }

@@ -37,7 +37,7 @@ final class WatchEvidence {
             }
             return Optional.empty();
         }
-        Refusal last = heard.get(heard.size() - 1);
+        Refusal last = heard.getLast();
         if (heard.size() == answers.size() && heard.stream().allMatch(answer -> isGone(answer) || isBehind(answer))) {
             return Optional.of(last);
         }
