@@ -6,8 +6,6 @@ Each GRAPH is the output of a cargo command with `--unit-graph`, and its file na
 prints how many units each build adds to the builds before it.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import dataclass

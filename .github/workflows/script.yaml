@@ -43,7 +43,7 @@ jobs:
           git config --global --add safe.directory '*'
           rustup component add clippy rustfmt
           apt-get update
-          apt-get install --yes --no-install-recommends python3-venv zstd
+          apt-get install --yes --no-install-recommends zstd
       - uses: actions/setup-node@v5
         with:
           node-version: 26
@@ -69,6 +69,11 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      # The builds of actions/setup-python are for Ubuntu. The links keep conda-forge's other programs off the PATH.
+      - name: Install Python
+        run: |
+          micromamba create --yes --quiet --prefix /opt/python --channel conda-forge python=3.15
+          ln -s /opt/python/bin/python3 /opt/python/bin/python3.15 /usr/local/bin
       - uses: actions/cache@v4
         with:
           path: |

@@ -7,7 +7,7 @@ PENDING_RESULTS="$CARGO_TARGET_DIR/proof"
 
 # Whether `proof_results` can run. It needs no packages.
 can_read_results() {
-    python3 -S -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+    python3 -S -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null
 }
 
 # proof_results COMMAND ARGUMENT...: reads or writes the records of the long tier (docs/testing/results.md).
@@ -22,6 +22,6 @@ report_long_tier() {
         note "Last results of the long tier (scripts/proof PART), for information:"
         proof_results status "${CODE_FILES[@]}" >&2
     else
-        note "Listing the last results of the long tier needs Python 3.11. They are also in docs/results/tests.md."
+        note "Listing the last results of the long tier needs Python 3.15. They are also in docs/results/tests.md."
     fi
 }

@@ -5,12 +5,14 @@
 # shellcheck source-path=SCRIPTDIR source=cache.sh
 source "$ROOT/scripts/lib/cache.sh"
 
+# The oldest supported version. The name of each environment contains it, so that none outlasts an upgrade.
+PYTHON_VERSION=3.15
 PIP_OPTIONS=(--quiet --disable-pip-version-check --retries 1 --timeout 20)
-PIP_REMEDY="Install Python with its module venv (Debian: python3-venv), and check that pip reaches its index."
+PIP_REMEDY="Install Python $PYTHON_VERSION or later with its module venv, and check that pip reaches its index."
 
 # venv_of REQUIREMENTS: prints the directory of the environment with the packages of this file.
 venv_of() {
-    say "$TOOLS/python-$(cache_key "$1")"
+    say "$TOOLS/python-$PYTHON_VERSION-$(cache_key "$1")"
 }
 
 PYTHON_REQUIREMENTS="$ROOT/tests/compat/requirements.txt"
@@ -19,6 +21,7 @@ PYTHON="$(venv_of "$PYTHON_REQUIREMENTS")/bin/python"
 
 # create_venv DIRECTORY INTERPRETER PIP_ARGUMENT...
 create_venv() {
+    limited "$2" -c "import sys; sys.exit(sys.version_info < (${PYTHON_VERSION/./, }) and 'found Python ' + sys.version)" || return
     limited "$2" -m venv "$1" && limited "$1/bin/python" -m pip install "${PIP_OPTIONS[@]}" "${@:3}"
 }
 

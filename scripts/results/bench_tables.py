@@ -153,7 +153,7 @@ class _Columns:
         digits = 3 if self.spec.has_verdicts else 2
         columns.append(["ratio", *("" if value is None else significant(value, digits) for value in ratios)])
         if self.spec.has_verdicts:
-            columns.append(["verdict", *map(verdict, (run.row(*line) for line in self.lines), others)])
+            columns.append(["verdict", *map(verdict, (run.row(*line) for line in self.lines), others, strict=True)])
         return columns + [self.further(name) for name in self.spec.columns]
 
     def further(self, measure: str) -> list[str]:

@@ -23,8 +23,8 @@ load."""
 
 # Edit this text after such a run, because it leaves no record.
 DEPLOYMENTS = """The runs under [Docker](../deployment.md#what-is-tested) and on
-[Kubernetes](../kubernetes.md#what-is-tested) are no part of the long tier's records. Those pages also say which parts are
-untested.
+[Kubernetes](../kubernetes.md#what-is-tested) are no part of the long tier's records. Those pages also say which parts
+are untested.
 
 **Not run:**
 

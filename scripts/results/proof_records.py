@@ -85,7 +85,7 @@ class Record:
     runs: list[Run] = field(default_factory=list)
 
     @staticmethod
-    def parse(line: str) -> "Record":
+    def parse(line: str) -> Record:
         fields = json.loads(line)
         try:
             runs = [Run(dict(run)) for run in fields.get("runs", [])]
@@ -103,12 +103,12 @@ class Record:
         """Also true if a test failed before its stage was interrupted."""
         return self.result == Result.FAILED or any(run.has_failed for run in self.runs)
 
-    def clears(self, failure: "Record") -> bool:
+    def clears(self, failure: Record) -> bool:
         """Whether this later attempt shows a fix. A pass with further skips may have skipped the failed check."""
         is_settled = self.result in (Result.PASSED, Result.REMOVED) and set(self.skipped) <= set(failure.skipped)
         return is_settled and self.stage == failure.stage and self.code != failure.code
 
-    def without_caught_mutants(self, later: Sequence["Record"]) -> "Record":
+    def without_caught_mutants(self, later: Sequence[Record]) -> Record:
         """The attempt without the misses of mutants that later attempts caught on changed code, however those ended."""
         runs = (
             run for record in later if record.stage == self.stage and record.code != self.code for run in record.runs

@@ -68,13 +68,13 @@ class Runs:
         """The number of runs."""
         return len(self.runs)
 
-    def only(self, is_wanted: Callable[[Run], object]) -> "Runs":
+    def only(self, is_wanted: Callable[[Run], object]) -> Runs:
         return Runs(filter(is_wanted, self))
 
-    def of_kind(self, *kinds: str) -> "Runs":
+    def of_kind(self, *kinds: str) -> Runs:
         return self.only(lambda run: run.kind in kinds)
 
-    def grouped(self, field: str) -> dict[str, "Runs"]:
+    def grouped(self, field: str) -> dict[str, Runs]:
         """The runs by the value of a field, sorted by that value."""
         values = sorted({run.text(field) for run in self})
         return {value: Runs(run for run in self if run.text(field) == value) for value in values}

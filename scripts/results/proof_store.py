@@ -57,7 +57,7 @@ def parse_run(line: str) -> Run:
     """A damaged line could have held a violation, so it counts as a test that failed."""
     try:
         return Run(dict(json.loads(line)))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return Run({"kind": "unreadable", "aborted": 1, "line": line})
 
 

@@ -18,14 +18,13 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from nodes import BINARIES, WAIT_SECONDS, Node, cluster, kvctl
 from ports import grpc_port
 from tiers import HANG_SECONDS, choose
 
 Json = dict[str, Any]
-Case = TypeVar("Case", bound=unittest.TestCase)
 
 BUILT = Path(os.environ.get("CARGO_TARGET_DIR", BINARIES.parent)) / "clients"
 PROGRAMS: dict[str, list[str | Path]] = {
@@ -118,11 +117,11 @@ class Handle:
             return error
         raise AssertionError(f"{op} succeeded with {response}")
 
-    def make(self, op: str, **fields: object) -> "Handle":
+    def make(self, op: str, **fields: object) -> Handle:
         named = {NAME_FIELDS.get(op, op): fresh(op)}
         return Handle(self.language, dict(named), self.call(op, **named, **fields))
 
-    def within(self, keyspace: str) -> "Handle":
+    def within(self, keyspace: str) -> Handle:
         return replace(self, fields=self.fields | {"keyspace": keyspace})
 
     def put(self, key: str, value: str) -> str:
@@ -180,7 +179,7 @@ def clients() -> list[Handle]:
     return [connect(language, nodes()) for language in CHOSEN]
 
 
-def for_each_client(test: Callable[[Case, Handle], None]) -> Callable[[Case], None]:
+def for_each_client[Case: unittest.TestCase](test: Callable[[Case, Handle], None]) -> Callable[[Case], None]:
     """Runs a test for the client of each language, all at once."""
 
     def for_all(case: Case) -> None:

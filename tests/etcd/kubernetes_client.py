@@ -136,7 +136,7 @@ class ConfigMap:
     payload: str
 
     @staticmethod
-    def of(item: Json) -> "ConfigMap":
+    def of(item: Json) -> ConfigMap:
         return ConfigMap(version_of(item), item["data"]["payload"])
 
     def __repr__(self) -> str:

@@ -343,7 +343,7 @@ class RunningControlPlane(unittest.TestCase):
         while not self.informer.stop.is_set():
             try:
                 self.informer.run()
-            except (ConnectionError, ssl.SSLError, http.client.HTTPException):
+            except ConnectionError, ssl.SSLError, http.client.HTTPException:
                 self.informer.api.close()
                 time.sleep(RETRY_BACKOFF_SECONDS)
 

@@ -56,7 +56,7 @@ class StatusError(OSError):
     text: str
 
     @classmethod
-    def of(cls, error: grpc.RpcError) -> "StatusError":
+    def of(cls, error: grpc.RpcError) -> StatusError:
         return cls(error.code().name, error.details() or "")
 
     def __str__(self) -> str:
@@ -111,7 +111,7 @@ class Client:
         else:
             self.channel = grpc.insecure_channel(address, CHANNEL_OPTIONS)
 
-    def with_token(self, token: str, name: str = "token") -> "Client":
+    def with_token(self, token: str, name: str = "token") -> Client:
         """A client that shares this connection, and sends the token in the metadata of that name."""
         client = copy.copy(self)
         client.token, client.token_name = token, name

@@ -59,7 +59,7 @@ def until(attempt: Callable[[], object]) -> None:
         try:
             attempt()
             return
-        except (AssertionError, OSError):
+        except AssertionError, OSError:
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.1)
@@ -70,7 +70,7 @@ def cores() -> int:
     allowed = len(os.sched_getaffinity(0))
     try:
         quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return allowed
     return min(allowed, quota // period)
 

@@ -8,9 +8,6 @@ import secrets
 import unittest
 from collections.abc import Callable
 from functools import cache
-from typing import TypeVar
-
-Value = TypeVar("Value")
 
 # How long a test waits for a condition before it reports a hang.
 HANG_SECONDS = 60
@@ -21,7 +18,7 @@ def is_long() -> bool:
     return os.environ.get("TEST_TIER") == "long"
 
 
-def choose(gate: Value, long: Value) -> Value:
+def choose[Value](gate: Value, long: Value) -> Value:
     """Chooses a size, a count or a duration by tier."""
     return long if is_long() else gate
 
@@ -37,7 +34,7 @@ def seed() -> int:
     return int(os.environ["TEST_SEED"]) if "TEST_SEED" in os.environ else secrets.randbits(32)
 
 
-def long_tier(reason: str) -> Callable[[Value], Value]:
+def long_tier[Value](reason: str) -> Callable[[Value], Value]:
     """Marks a test, or a class with its subclasses, that tests/suite.py runs only in the long tier.
 
     It must be the outermost decorator.

@@ -166,15 +166,15 @@ class ClusterPorts(EmptyDatabase):
             self.assertEqual([client.pubsub_numsub("news")[0][1] for client in clients], [0, 1, 0])
 
 
-def primary_of(sentinel: Node) -> Node:
+def primary_of(asked: Node) -> Node:
     """Returns the peer that a node names to Sentinel clients."""
     named: list[Node] = []
 
     def ask() -> None:
-        with connect(sentinel) as server:
+        with connect(asked) as server:
             address = [item.text.decode() for item in server.call("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "shop").items]
-        named.extend(node for node in nodes if node is not sentinel and node.host in address)
-        assert named, f"{sentinel.host} names {address}"
+        named.extend(node for node in nodes if node is not asked and node.host in address)
+        assert named, f"{asked.host} names {address}"
 
     until(ask)
     return named[0]
@@ -186,9 +186,9 @@ class Discovery(EmptyDatabase):
     def test_redis_py_finds_another_node_when_its_own_dies(self) -> None:
         addresses = [(node.host, redis_port()) for node in reversed(nodes)]
         untyped: Any = Sentinel
-        sentinel = untyped(addresses, sentinel_kwargs={**TIMEOUTS, "retry": None}, **TIMEOUTS)
-        until(lambda: self.assertIn(sentinel.discover_master("shop"), addresses[1:]))
-        with sentinel.master_for("shop") as primary, sentinel.slave_for("shop") as replica:
+        sentinels = untyped(addresses, sentinel_kwargs={**TIMEOUTS, "retry": None}, **TIMEOUTS)
+        until(lambda: self.assertIn(sentinels.discover_master("shop"), addresses[1:]))
+        with sentinels.master_for("shop") as primary, sentinels.slave_for("shop") as replica:
             self.assertTrue(primary.set("a", "1"))
             self.assertEqual(replica.get("a"), b"1")
             with killed(nodes, primary_of(nodes[2])), connect(nodes[2]) as server:

@@ -188,7 +188,7 @@ class Recorded(Case):
 class Identities(Case):
     """An import fails if its server or a target database is no longer the one with which it began."""
 
-    def start(self, *arguments: str) -> "subprocess.Popen[str]":
+    def start(self, *arguments: str) -> subprocess.Popen[str]:
         pipe = subprocess.PIPE
         command = [*KVCTL, "import", *arguments, "--overwrite"]
         process = self.enterContext(subprocess.Popen(command, env={}, stdin=pipe, stdout=pipe, stderr=pipe, text=True))

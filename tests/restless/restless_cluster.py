@@ -102,7 +102,7 @@ class RestlessCluster:
             self.change_lock.release()
 
     @contextmanager
-    def changing(self, *keyspaces: str, times: int | None = None, split_keys: Sequence[str] = ()) -> Iterator["Churn"]:
+    def changing(self, *keyspaces: str, times: int | None = None, split_keys: Sequence[str] = ()) -> Iterator[Churn]:
         """Changes the shards of these keyspaces. After the block, waits until each change has been made `times` times.
 
         A range keyspace splits at one of `split_keys`, or else at one of its keys.

@@ -7,7 +7,6 @@ import random
 import signal
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TypeVar
 
 from servers import Cluster, Command, Server
 
@@ -20,10 +19,9 @@ SIGNALLED = {code for number in SIGNALS for code in (128 + number, -number)}
 
 # The command's connections are held while a fault runs.
 Fault = Callable[[Command], object]
-Step = TypeVar("Step")
 
 
-def reseeded(rng: random.Random, steps: list[Step]) -> Iterator[Step]:
+def reseeded[Step](rng: random.Random, steps: list[Step]) -> Iterator[Step]:
     """Gives each step its own seed. How many numbers a step draws depends on timing, and must not affect the next."""
     *seeds, final = (rng.random() for _ in range(len(steps) + 1))
     for step, seed in zip(steps, seeds, strict=True):

@@ -45,7 +45,7 @@ def redis_client(host: str, port: int, database: int) -> redis.Redis:
 class Command:
     """A kvctl process, with its output in a file."""
 
-    def __init__(self, target: "Cluster", arguments: list[str], stdin: Path | None = None) -> None:
+    def __init__(self, target: Cluster, arguments: list[str], stdin: Path | None = None) -> None:
         """Starts kvctl."""
         self.arguments = arguments
         self.log = target.directory / f"kvctl-{time.monotonic_ns()}.out"

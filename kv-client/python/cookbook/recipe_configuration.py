@@ -8,7 +8,7 @@ from contextlib import aclosing, suppress
 from kv_client import AsyncClient, Entry, PositionCollectedError
 
 
-async def configurations(client: AsyncClient) -> AsyncGenerator[dict[bytes, Entry], None]:
+async def configurations(client: AsyncClient) -> AsyncGenerator[dict[bytes, Entry]]:
     """Yields the current settings, and again after each change."""
     while True:
         with suppress(PositionCollectedError):

@@ -6,11 +6,10 @@ The ops are coroutines for both. With the blocking client they never suspend, an
 import inspect
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import kv_client as kv
 
-T = TypeVar("T")
 Json = dict[str, Any]
 Keys = kv.Keyspace | kv.AsyncKeyspace
 
@@ -31,7 +30,7 @@ class Running(Protocol):
         """Waits until the function is called, or the transaction has ended."""
 
 
-async def got(result: Awaitable[T] | T) -> T:
+async def got[T](result: Awaitable[T] | T) -> T:
     return cast("T", await result if inspect.isawaitable(result) else result)
 
 

@@ -23,7 +23,7 @@ SOURCE = Path(__file__).resolve().parents[1] / "src"
 class Fake:
     """`kv-spec fake`, with one node at first."""
 
-    def __init__(self, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
         self.endpoints: list[str] = self.tell("nodes 1")["endpoints"]
 

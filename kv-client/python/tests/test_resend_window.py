@@ -4,7 +4,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -14,7 +14,7 @@ from kv_client._generated import messages as pb
 from test_scripted import Context, Node, serving
 
 TIMEOUT = 1200.0
-Call: TypeAlias = Callable[[Any], Any]
+type Call = Callable[[Any], Any]
 
 WRITES: dict[str, Call] = {
     "put": lambda client: client.put("k", "v"),

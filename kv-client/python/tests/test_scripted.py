@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeAlias
 
 import grpc
 import pytest
@@ -21,7 +20,7 @@ from kv_client._connection import credentials
 from kv_client._generated import messages as pb
 from kv_client._route_cache import NODE_SECONDS
 
-Context: TypeAlias = grpc.ServicerContext
+type Context = grpc.ServicerContext
 
 
 class Node(grpc.GenericRpcHandler):
@@ -36,7 +35,7 @@ class Node(grpc.GenericRpcHandler):
         self._scripts = list(scripts)
         self._logins = 0
 
-    def service(self, details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[bytes, bytes]":
+    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[bytes, bytes]:
         name = details.method.rpartition("/")[2]
         unary: dict[str, Callable[[bytes, Context], bytes]] = {"ListRoutes": self._routes, "Login": self._login}
         if name in unary:

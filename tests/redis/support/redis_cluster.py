@@ -65,7 +65,7 @@ def until_written(server: Connection, write: Callable[[], object]) -> None:
     def attempt() -> None:
         try:
             write()
-        except (AssertionError, ConnectionError):
+        except AssertionError, ConnectionError:
             server.reconnect()
             raise
 

@@ -26,7 +26,7 @@ class Reply:
 
     kind: str
     text: bytes = b""
-    items: tuple["Reply", ...] = ()
+    items: tuple[Reply, ...] = ()
 
     def __repr__(self) -> str:
         """A truncated form for failure messages."""

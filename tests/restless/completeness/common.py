@@ -3,12 +3,8 @@
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from nodes import until
-
-Item = TypeVar("Item")
-Cursor = TypeVar("Cursor")
 
 KEYS = [f"key{number:03}" for number in range(240)]
 PAGE_SIZE = 30
@@ -34,14 +30,14 @@ def levels(snapshot: int) -> list[Level]:
     ]
 
 
-def retried(call: Callable[[], Item]) -> Item:
+def retried[Item](call: Callable[[], Item]) -> Item:
     """Repeats a call that fails, because an error is not an incomplete answer."""
     results: list[Item] = []
     until(lambda: results.append(call()))
     return results[0]
 
 
-def all_pages(read_page: Callable[[Cursor], tuple[Iterable[Item], Cursor]], first: Cursor) -> list[Item]:
+def all_pages[Cursor, Item](read_page: Callable[[Cursor], tuple[Iterable[Item], Cursor]], first: Cursor) -> list[Item]:
     """Reads pages until the cursor is `first` again."""
     items: list[Item] = []
     cursor = first

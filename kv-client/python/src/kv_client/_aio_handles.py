@@ -8,7 +8,7 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from math import inf
 from time import monotonic
-from typing import TypeVar, cast
+from typing import cast
 
 from . import _arguments as arguments
 from ._opening import Opening
@@ -36,8 +36,6 @@ from .data import (
     Written,
 )
 
-T = TypeVar("T")
-
 
 class AsyncTransaction(TransactionBase):
     """The handle through which a transaction's function reads and writes."""
@@ -56,7 +54,7 @@ class AsyncTransaction(TransactionBase):
         return await self._run.scan((prefix, start, end), limit)
 
 
-async def call_function(function: Callable[[AsyncTransaction], Awaitable[T]], one: Run) -> T:
+async def call_function[T](function: Callable[[AsyncTransaction], Awaitable[T]], one: Run) -> T:
     """Calls the application's function for one attempt of a transaction."""
     running = function(AsyncTransaction(one))
     if not inspect.isawaitable(cast("object", running)):
@@ -80,7 +78,7 @@ class AsyncWatch(WatchBase):
         """Returns the next commit, or None on timeout or if the watch is closed."""
         return await self._watching.next(monotonic() + arguments.patience(timeout, "timeout"))
 
-    def __aiter__(self) -> "AsyncWatch":
+    def __aiter__(self) -> AsyncWatch:
         return self
 
     async def __anext__(self) -> list[Event]:
@@ -88,7 +86,7 @@ class AsyncWatch(WatchBase):
             raise StopAsyncIteration
         return events
 
-    async def __aenter__(self) -> "AsyncWatch":
+    async def __aenter__(self) -> AsyncWatch:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -106,7 +104,7 @@ class AsyncLease(LeaseBase):
         """Revokes the lease, and its keys are deleted within about a second. On failure, retry or let it expire."""
         await self._kept.end()
 
-    async def __aenter__(self) -> "AsyncLease":
+    async def __aenter__(self) -> AsyncLease:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -124,7 +122,7 @@ class AsyncLock(LockBase):
         """Releases the lock. On failure, retry or let it expire."""
         await self._kept.end()
 
-    async def __aenter__(self) -> "AsyncLock":
+    async def __aenter__(self) -> AsyncLock:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -134,7 +132,7 @@ class AsyncLock(LockBase):
 class AsyncLeaderWatch(LeaderWatchBase):
     """Yields the current leader and then each change, with None for no leader. A slow reader skips past terms."""
 
-    def __aiter__(self) -> "AsyncLeaderWatch":
+    def __aiter__(self) -> AsyncLeaderWatch:
         return self
 
     async def __anext__(self) -> Leader | None:
@@ -142,7 +140,7 @@ class AsyncLeaderWatch(LeaderWatchBase):
             raise StopAsyncIteration
         return self._changes.leader
 
-    async def __aenter__(self) -> "AsyncLeaderWatch":
+    async def __aenter__(self) -> AsyncLeaderWatch:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -192,7 +190,7 @@ class AsyncDelivery(DeliveryBase):
         """
         return await self._pending.acknowledge(operations, when, self._scope, self._scope.core.deadline(timeout))
 
-    async def transaction(
+    async def transaction[T](
         self, function: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: Seconds | None = None
     ) -> T:
         """Runs a transaction in the consumer's keyspace, whose commit also acknowledges the changes."""
@@ -206,7 +204,7 @@ class AsyncDelivery(DeliveryBase):
         finally:
             self.release()
 
-    async def __aenter__(self) -> "AsyncDelivery":
+    async def __aenter__(self) -> AsyncDelivery:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -235,7 +233,7 @@ class AsyncConsumer(ConsumerBase):
             finally:
                 delivery.release()
 
-    async def __aenter__(self) -> "AsyncConsumer":
+    async def __aenter__(self) -> AsyncConsumer:
         return self
 
     async def __aexit__(self, *_: object) -> None:

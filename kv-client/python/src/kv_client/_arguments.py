@@ -3,14 +3,11 @@
 import math
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import TypeVar
 
 from ._generated import messages as pb
 from ._keys import KeyRange, prefix_end
 from .data import Add, Condition, Data, Delete, Entry, HasId, Put, Read, Seconds, Snapshot, Stale
 from .errors import InvalidRequestError
-
-T = TypeVar("T")
 
 KEY_BYTES_MAX = 4 << 10
 VALUE_BYTES_MAX = 1 << 20
@@ -26,13 +23,13 @@ def invalid(field: str, why: str) -> InvalidRequestError:
     return InvalidRequestError(f"invalid request: {field}: {why}")
 
 
-def typed(given: object, kind: type[T], field: str) -> T:
+def typed[T](given: object, kind: type[T], field: str) -> T:
     if not isinstance(given, kind):
         raise invalid(field, f"must be {kind.__name__}, not {type(given).__name__}")
     return given
 
 
-def several(given: Iterable[T], field: str) -> list[T]:
+def several[T](given: Iterable[T], field: str) -> list[T]:
     # Text is iterable as well, but nobody means its letters.
     one: object = given
     if isinstance(one, str | bytes) or not isinstance(one, Iterable):

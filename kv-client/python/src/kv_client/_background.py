@@ -9,22 +9,20 @@ import threading
 from collections.abc import Coroutine
 from concurrent import futures
 from math import inf
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ._failure import CLOSED
 from ._waiting import Cell, Wait
 from .errors import Outcome
 
-T = TypeVar("T")
-
 ERRANDS_SECONDS = 1.0
 """How long closing waits for errands. What they give back ends by itself otherwise."""
 
 
-class Job(Generic[T]):
+class Job[T]:
     """A coroutine that runs in the background."""
 
-    def __init__(self, future: "futures.Future[T]") -> None:
+    def __init__(self, future: futures.Future[T]) -> None:
         self.future = future
         ended: Cell[bool] = Cell()
         self.ended = ended
@@ -54,7 +52,7 @@ class Background:
         self._is_stopped = False
         self._jobs: dict[futures.Future[Any], bool] = {}
 
-    def spawn(self, work: Coroutine[Any, Any, T], *, is_errand: bool = False) -> Job[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T], *, is_errand: bool = False) -> Job[T]:
         """An errand gives something back that others wait for: closing lets it finish."""
         with self._lock:
             if self._is_stopped:
@@ -72,7 +70,7 @@ class Background:
         future.add_done_callback(self._jobs.pop)
         return Job(future)
 
-    def spawn_detached(self, work: Coroutine[Any, Any, T]) -> Job[T]:
+    def spawn_detached[T](self, work: Coroutine[Any, Any, T]) -> Job[T]:
         """Spawns work that outlives the call, and so must not join the caller's trace."""
         return contextvars.Context().run(self.spawn, work)
 

@@ -7,7 +7,6 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from time import monotonic
-from typing import TypeVar
 
 from . import _arguments as arguments
 from ._requests import lock as locks
@@ -35,8 +34,6 @@ from .data import (
     Written,
 )
 
-T = TypeVar("T")
-
 
 class Transaction(TransactionBase):
     """The handle through which a transaction's function reads and writes."""
@@ -53,7 +50,7 @@ class Transaction(TransactionBase):
         return run(self._run.scan((prefix, start, end), limit))
 
 
-async def call_function(function: Callable[[Transaction], T], one: Run) -> T:
+async def call_function[T](function: Callable[[Transaction], T], one: Run) -> T:
     """Calls the application's function for one attempt of a transaction."""
     result = function(Transaction(one))
     if inspect.iscoroutine(result):
@@ -69,7 +66,7 @@ class Watch(WatchBase):
         """Returns the next commit, or None on timeout or if the watch is closed."""
         return run(self._watching.next(monotonic() + arguments.patience(timeout, "timeout")))
 
-    def __iter__(self) -> "Watch":
+    def __iter__(self) -> Watch:
         return self
 
     def __next__(self) -> list[Event]:
@@ -77,7 +74,7 @@ class Watch(WatchBase):
             raise StopIteration
         return events
 
-    def __enter__(self) -> "Watch":
+    def __enter__(self) -> Watch:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -95,7 +92,7 @@ class Lease(LeaseBase):
         """Revokes the lease, and its keys are deleted within about a second. On failure, retry or let it expire."""
         run(self._kept.end())
 
-    def __enter__(self) -> "Lease":
+    def __enter__(self) -> Lease:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -113,7 +110,7 @@ class Lock(LockBase):
         """Releases the lock. On failure, retry or let it expire."""
         run(self._kept.end())
 
-    def __enter__(self) -> "Lock":
+    def __enter__(self) -> Lock:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -123,7 +120,7 @@ class Lock(LockBase):
 class LeaderWatch(LeaderWatchBase):
     """Yields the current leader and then each change, with None for no leader. A slow reader skips past terms."""
 
-    def __iter__(self) -> "LeaderWatch":
+    def __iter__(self) -> LeaderWatch:
         return self
 
     def __next__(self) -> Leader | None:
@@ -131,7 +128,7 @@ class LeaderWatch(LeaderWatchBase):
             raise StopIteration
         return self._changes.leader
 
-    def __enter__(self) -> "LeaderWatch":
+    def __enter__(self) -> LeaderWatch:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -175,7 +172,7 @@ class Delivery(DeliveryBase):
         """
         return run(self._pending.acknowledge(operations, when, self._scope, self._scope.core.deadline(timeout)))
 
-    def transaction(self, function: Callable[[Transaction], T], *, timeout: Seconds | None = None) -> T:
+    def transaction[T](self, function: Callable[[Transaction], T], *, timeout: Seconds | None = None) -> T:
         """Runs a transaction in the consumer's keyspace, whose commit also acknowledges the changes."""
 
         async def call(one: Run) -> T:
@@ -187,7 +184,7 @@ class Delivery(DeliveryBase):
         finally:
             self.release()
 
-    def __enter__(self) -> "Delivery":
+    def __enter__(self) -> Delivery:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -216,7 +213,7 @@ class Consumer(ConsumerBase):
             finally:
                 delivery.release()
 
-    def __enter__(self) -> "Consumer":
+    def __enter__(self) -> Consumer:
         return self
 
     def __exit__(self, *_: object) -> None:

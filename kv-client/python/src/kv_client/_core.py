@@ -37,7 +37,7 @@ class Deadline(NamedTuple):
     def remaining(self) -> float:
         return max(self.at - monotonic(), 0.0)
 
-    def at_most(self, seconds: float) -> "Deadline":
+    def at_most(self, seconds: float) -> Deadline:
         return min(self, Deadline(monotonic() + seconds, seconds))
 
     def exceeded(self, why: str, outcome: Outcome = Outcome.NOT_APPLIED) -> DeadlineExceededError:

@@ -5,15 +5,12 @@ Not here: the retry policy (retry), the exceptions that callers see (errors).
 
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
 from . import errors
 from ._generated import messages as pb
 from .errors import KvError, Outcome
-
-M = TypeVar("M", bound=Message)
 
 UNIMPLEMENTED, UNAVAILABLE = 12, 14
 """Codes of gRPC."""
@@ -133,7 +130,7 @@ def decode(status: pb.Failure) -> Failure:
     )
 
 
-def _detail(status: pb.Failure, name: str, kind: type[M]) -> M | None:
+def _detail[M: Message](status: pb.Failure, name: str, kind: type[M]) -> M | None:
     for detail in status.details:
         if detail.type_url.rpartition("/")[2] == name:
             try:

@@ -22,7 +22,7 @@ class KeyRange(NamedTuple):
     def holds(self, key: bytes) -> bool:
         return self.start <= key and (not self.end or key < self.end)
 
-    def overlaps(self, other: "KeyRange") -> bool:
+    def overlaps(self, other: KeyRange) -> bool:
         return self.holds(other.start) or other.holds(self.start)
 
 

@@ -2,12 +2,10 @@
 
 from collections.abc import Coroutine, Generator
 from contextlib import AbstractAsyncContextManager
-from typing import Any, TypeVar
-
-T = TypeVar("T", bound="AbstractAsyncContextManager[Any, None]")
+from typing import Any
 
 
-class Opening(Coroutine[Any, Any, T]):
+class Opening[T: AbstractAsyncContextManager[Any, None]](Coroutine[Any, Any, T]):
     """A coroutine, so that tasks can be made of it, whose result is closed at the end of an `async with`."""
 
     def __init__(self, begin: Coroutine[Any, Any, T]) -> None:

@@ -32,7 +32,7 @@ class Pems:
     key: bytes | None
 
     @staticmethod
-    def of(tls: Tls) -> "Pems":
+    def of(tls: Tls) -> Pems:
         typed(tls, Tls, "tls")
         if (tls.certificate is None) != (tls.key is None):
             raise invalid("tls", "a certificate and its key must be set together")

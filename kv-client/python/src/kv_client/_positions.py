@@ -21,7 +21,7 @@ class Positions:
             self.reach(KeyRange(part.start, part.end), part.place)
 
     @staticmethod
-    def stored(given: bytes) -> "Positions":
+    def stored(given: bytes) -> Positions:
         try:
             told = list(pb.WatchStarted.FromString(typed(given, bytes, "after")).positions)
         except DecodeError:
@@ -46,7 +46,7 @@ class Positions:
                 places[KeyRange(keys.end, own.end)] = before
         self._places = places
 
-    def is_behind(self, other: "Positions") -> bool:
+    def is_behind(self, other: Positions) -> bool:
         """Whether the other position is later for any key."""
         theirs = other._places.items()
         return any(at > place and keys.overlaps(own) for own, place in self._places.items() for keys, at in theirs)

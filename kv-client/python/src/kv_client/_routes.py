@@ -27,7 +27,7 @@ class Replica(NamedTuple):
 class Route:
     """Where one shard is served. Its leader is 0 if it is not known."""
 
-    def __init__(self, received: pb.ShardRoute, before: "Route | None") -> None:
+    def __init__(self, received: pb.ShardRoute, before: Route | None) -> None:
         self.shard = received.shard_id
         self.epoch = received.epoch
         self.range = KeyRange(received.start, received.end)
@@ -35,7 +35,7 @@ class Route:
         self.replicas = [Replica(replica.node_id, replica.address, replica.voter) for replica in received.replicas]
         self.lane: Lane = before.lane if before else Lane()
 
-    def displaces(self, other: "Route") -> bool:
+    def displaces(self, other: Route) -> bool:
         return self.shard == other.shard or self.range.overlaps(other.range)
 
 
@@ -59,7 +59,7 @@ class Routes:
         return None
 
     @staticmethod
-    def listed(answer: pb.ListRoutesResponse, before: "Routes | None") -> "Routes | None":
+    def listed(answer: pb.ListRoutesResponse, before: Routes | None) -> Routes | None:
         """From an answer; None if it is damaged. What is known to be newer than the node's catalog stays."""
         known = before._by_id if before else {}
         layout = Layout(answer.keyspace_id, answer.hashed)
@@ -76,7 +76,7 @@ class Routes:
                 kept.append(route)
         return Routes(layout, kept)
 
-    def merged(self, received: pb.ShardRoute) -> "Routes":
+    def merged(self, received: pb.ShardRoute) -> Routes:
         """With what a node said.
 
         Routes that overlap it go; a hole that is left has the next request there fetch all.

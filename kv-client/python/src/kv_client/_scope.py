@@ -3,14 +3,10 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from time import monotonic
-from typing import TypeVar
 
 from ._core import Core
 from ._route_cache import RouteCache
 from ._waiting import ASYNCIO, Wait
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 FAN_OUT_MAX = 16
 """Requests of one call that are under way at once."""
@@ -26,7 +22,7 @@ class Scope:
         # A shard's own keyspace needs no name, which keeps the common requests short.
         self.wire_name = "" if routes.keyspace == "default" else routes.keyspace
 
-    def behind(self) -> "Scope":
+    def behind(self) -> Scope:
         """The same, for what runs in the background."""
         return Scope(self.core, self.routes, ASYNCIO)
 
@@ -39,7 +35,7 @@ class Scope:
         if seconds > 0:
             await self.wait(monotonic() + seconds, self.core.closed)
 
-    async def each(self, items: Sequence[T], read: Callable[["Scope", T], Awaitable[R]]) -> list[R]:
+    async def each[T, R](self, items: Sequence[T], read: Callable[[Scope, T], Awaitable[R]]) -> list[R]:
         """Reads at the same time. A thread cannot do that by itself, so it is done in the background."""
         if len(items) < 2:
             return [await read(self, item) for item in items]
@@ -49,7 +45,7 @@ class Scope:
         finally:
             job.cancel()
 
-    async def _gather(self, items: Sequence[T], read: Callable[["Scope", T], Awaitable[R]]) -> list[R]:
+    async def _gather[T, R](self, items: Sequence[T], read: Callable[[Scope, T], Awaitable[R]]) -> list[R]:
         room = asyncio.Semaphore(FAN_OUT_MAX)
 
         async def one(item: T) -> R:

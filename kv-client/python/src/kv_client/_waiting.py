@@ -12,19 +12,18 @@ from collections.abc import Coroutine, Iterable
 from contextlib import suppress
 from math import ceil, inf
 from time import monotonic
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, Protocol, cast
 from weakref import WeakKeyDictionary
 
-T = TypeVar("T")
-Waker: TypeAlias = "threading.Lock | asyncio.Future[None]"
+type Waker = threading.Lock | asyncio.Future[None]
 
 TICK = 0.01
 SHARED_FROM, SHARED_BELOW = 0.5, 5.0
 """Waits of such a length, as that for an answer is, share one timer for each tick: timers are dear, and few run out."""
-_DUE: "WeakKeyDictionary[asyncio.AbstractEventLoop, dict[int, set[asyncio.Future[None]]]]" = WeakKeyDictionary()
+_DUE: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[int, set[asyncio.Future[None]]]] = WeakKeyDictionary()
 
 
-class Cell(Generic[T]):
+class Cell[T]:
     """Set once, by any thread.
 
     It needs no lock: who waits leaves a waker and then looks at the value; who sets does both the other way round.
@@ -58,7 +57,7 @@ def wake(wakers: Iterable[Waker]) -> None:
             loop.call_soon_threadsafe(_resolve, *futures)
 
 
-def _resolve(*futures: "asyncio.Future[None]") -> None:
+def _resolve(*futures: asyncio.Future[None]) -> None:
     for future in futures:
         if not future.done():
             future.set_result(None)
@@ -84,7 +83,7 @@ async def _block(until: float, /, *cells: Cell[Any]) -> None:
             cell.wakers.discard(waker)
 
 
-def _due_at(loop: asyncio.AbstractEventLoop, until: float) -> "set[asyncio.Future[None]]":
+def _due_at(loop: asyncio.AbstractEventLoop, until: float) -> set[asyncio.Future[None]]:
     """Those who are woken at the first tick from that moment on."""
     ticks, tick = _DUE.get(loop) or _DUE.setdefault(loop, {}), ceil(until / TICK)
     if tick not in ticks:
@@ -119,7 +118,7 @@ BLOCKING: Wait = _block
 ASYNCIO: Wait = _suspend
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """The result of a coroutine that waits by `BLOCKING` alone."""
     try:
         work.send(None)
@@ -130,7 +129,7 @@ def run(work: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("a blocking request was suspended")
 
 
-class Mailbox(Generic[T]):
+class Mailbox[T]:
     """A bounded queue from one writer to readers in any threads or tasks."""
 
     def __init__(self, room: int) -> None:

@@ -7,7 +7,6 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
 from math import inf
-from typing import TypeVar
 
 from . import _arguments as arguments
 from ._aio_handles import (
@@ -67,8 +66,6 @@ __all__ = [
     "AsyncTransaction",
     "AsyncWatch",
 ]
-
-T = TypeVar("T")
 
 
 class AsyncKeyspace(KeyspaceBase):
@@ -226,7 +223,7 @@ class AsyncKeyspace(KeyspaceBase):
         scope, deadline = self._begin(timeout)
         await reads.release_snapshot(scope, snapshot, deadline)
 
-    async def transaction(
+    async def transaction[T](
         self, function: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: Seconds | None = None
     ) -> T:
         """Runs a function as a serializable transaction and returns its result.
@@ -423,7 +420,7 @@ class AsyncClient(ClientBase, AsyncKeyspace):
         await ASYNCIO(inf, closed)
         thread.join()
 
-    async def __aenter__(self) -> "AsyncClient":
+    async def __aenter__(self) -> AsyncClient:
         try:
             await self.connect()
         except BaseException:

@@ -5,7 +5,6 @@ Not here: the asyncio client (aio), the common base classes (shared).
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import TypeVar
 
 from . import _arguments as arguments
 from ._blocking_handles import Consumer, Delivery, Election, LeaderWatch, Lease, Lock, Transaction, Watch, call_function
@@ -54,8 +53,6 @@ __all__ = [
     "Transaction",
     "Watch",
 ]
-
-T = TypeVar("T")
 
 
 class Keyspace(KeyspaceBase):
@@ -208,7 +205,7 @@ class Keyspace(KeyspaceBase):
         scope, deadline = self._begin(timeout)
         run(reads.release_snapshot(scope, snapshot, deadline))
 
-    def transaction(self, function: Callable[[Transaction], T], *, timeout: Seconds | None = None) -> T:
+    def transaction[T](self, function: Callable[[Transaction], T], *, timeout: Seconds | None = None) -> T:
         """Runs a function as a serializable transaction and returns its result.
 
         The function is retried on a conflict, so it should have no side effects. The timeout covers all retries. If the
@@ -370,7 +367,7 @@ class Client(ClientBase, Keyspace):
         """
         self._handle.close()
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         try:
             self.connect()
         except BaseException:

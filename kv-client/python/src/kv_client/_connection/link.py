@@ -80,7 +80,7 @@ class Link:
         """Whether the token file or provider has a newer token than this connection."""
         return self._source is not None and self._source.current() != self._token
 
-    def has_same_user(self, other: "Link") -> bool:
+    def has_same_user(self, other: Link) -> bool:
         """Whether a write that may have been applied over this connection can be repeated over `other`.
 
         Nodes keep sessions per user, so they would apply the write again for another user.

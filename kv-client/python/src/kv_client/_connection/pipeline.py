@@ -17,7 +17,7 @@ import queue
 import threading
 from collections.abc import Callable
 from time import monotonic
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from .._failure import UNIMPLEMENTED, Failure, Retry, Silence, decode, silent
 from .._generated import messages as pb
@@ -44,10 +44,10 @@ WINDOW_FULL = Failure(
 LEASED_PREFIXES = (b"lease:", b"lock:{", b"consumer:{")
 """The key prefixes of leases, and of the claims of locks and consumer groups."""
 
-Answer: TypeAlias = pb.PipelineReply | Failure
-LeaderCheck: TypeAlias = Callable[[], bool]
+type Answer = pb.PipelineReply | Failure
+type LeaderCheck = Callable[[], bool]
 """Polled while the stream is silent: whether the call's shard has another leader."""
-CallDeadline: TypeAlias = tuple[float, float, float, LeaderCheck | None]
+type CallDeadline = tuple[float, float, float, LeaderCheck | None]
 """The `until`, `extension`, `limit` and `check` of `Pipeline.call`. A plain tuple, because every request builds one."""
 
 

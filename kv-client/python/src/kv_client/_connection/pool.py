@@ -60,7 +60,7 @@ class Pool:
         self._threads: list[threading.Thread] = []
         self._lock = threading.Lock()
 
-    def get(self, address: str) -> "Node":
+    def get(self, address: str) -> Node:
         return self.nodes.get(address) or self.nodes.setdefault(address, Node(address, self))
 
     def start(self, thread: threading.Thread) -> bool:

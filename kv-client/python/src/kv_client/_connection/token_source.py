@@ -24,7 +24,7 @@ from .._arguments import invalid
 from .._failure import Failure, Silence, silent
 from .._waiting import Cell, Wait
 
-TokenProvider: TypeAlias = Callable[[], str | Awaitable[str]]
+TokenProvider: TypeAlias = Callable[[], str | Awaitable[str]]  # noqa: UP040 - public, like the aliases of data.py
 
 MAX_AGE_SECONDS = 10.0
 """How long the result of a load is cached."""
@@ -90,7 +90,7 @@ class TokenSource:
         self._locks: dict[int, threading.Lock] = {}
 
     @staticmethod
-    def of_file(given: str | os.PathLike[str]) -> "TokenSource":
+    def of_file(given: str | os.PathLike[str]) -> TokenSource:
         """A later change of the working directory has no effect."""
         name: object = os.fspath(given) if isinstance(given, os.PathLike) else given
         if not (isinstance(name, str) and name):
@@ -100,7 +100,7 @@ class TokenSource:
         return TokenSource(f"the token file {shown}", lambda: _read(path))
 
     @staticmethod
-    def of_provider(provider: TokenProvider) -> "TokenSource":
+    def of_provider(provider: TokenProvider) -> TokenSource:
         if not callable(provider):
             raise invalid("token_provider", f"must be a function, not {type(provider).__name__}")
         return TokenSource("the token provider", provider)

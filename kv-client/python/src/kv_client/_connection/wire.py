@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from time import monotonic
-from typing import Protocol, TypeAlias, cast
+from typing import Protocol, cast
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -25,7 +25,7 @@ from .._generated import messages as pb
 from .._options import MAKE_CA, Options
 from .._waiting import Cell
 
-Metadata: TypeAlias = tuple[tuple[str, str], ...]
+type Metadata = tuple[tuple[str, str], ...]
 
 MESSAGE_BYTES_MAX = 8 << 20
 FORKING = "the process is forking"
@@ -79,7 +79,7 @@ class _Call(Protocol):
 class Stream:
     """The response half of a stream. Once it has ended, `failure` says why, unless the node ended it in order."""
 
-    def __init__(self, wire: "Wire") -> None:
+    def __init__(self, wire: Wire) -> None:
         self.failure: Failure | None = None
         self.call: _Call | None = None
         self._wire = wire

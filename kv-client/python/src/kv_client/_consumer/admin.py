@@ -33,7 +33,7 @@ async def state(scope: Scope, name: str) -> ConsumerState | None:
         reader = next(iter(await claims(scope, group.reader(number), scope.core.deadline())), None)
         try:
             return ConsumerPartition(reader, await _first_waiting(scope, group, number), is_lost=False)
-        except (PositionCollectedError, InvalidRequestError):
+        except PositionCollectedError, InvalidRequestError:
             return ConsumerPartition(reader, None, is_lost=True)
 
     members = await claims(scope, group.members, scope.core.deadline())

@@ -32,7 +32,7 @@ class Consuming:
     @staticmethod
     async def join(
         scope: Scope, name: str, prefix: Data | None, partitions: int, after: bytes | None, options: MemberOptions
-    ) -> "Consuming":
+    ) -> Consuming:
         group = await find_or_create(scope, name, prefix, partitions, after)
         consuming = Consuming(scope, Member(scope.behind(), group, options))
         try:

@@ -33,7 +33,7 @@ class Group(NamedTuple):
     partitions: int
 
     @staticmethod
-    def parse(name: str, value: bytes) -> "Group | None":
+    def parse(name: str, value: bytes) -> Group | None:
         parsed = re.fullmatch(rb"([0-9]{1,5}) (.*)", value, re.DOTALL)
         return Group(name, parsed[2], int(parsed[1])) if parsed and 0 < int(parsed[1]) <= SLOTS else None
 

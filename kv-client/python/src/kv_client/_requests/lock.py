@@ -34,7 +34,7 @@ class Queue(NamedTuple):
     """The key that all claims write. Its hash tag puts all keys of a lock into one shard of a hash keyspace."""
 
     @staticmethod
-    def named(name: str) -> "Queue":
+    def named(name: str) -> Queue:
         if not arguments.text(name, "name"):
             raise arguments.invalid("name", "is empty")
         return Queue(name, f"lock:{{{name}}}".encode())

@@ -11,7 +11,6 @@ import random
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from .. import _arguments as arguments
 from .._core import Deadline
@@ -23,8 +22,6 @@ from ..data import Data, Delete, Entry, Put, Read
 from ..errors import InvalidRequestError, KvError, Outcome
 from . import reads, writes
 from .scan import PAGE_SIZE, Scan
-
-T = TypeVar("T")
 
 PAUSE_MAX = 0.1
 """Before a transaction runs again; it begins with a hundredth of that."""
@@ -180,7 +177,7 @@ class Run:
             error.outcome = Outcome.NOT_APPLIED
             raise
 
-    async def follow(self, last: "Run") -> None:
+    async def follow(self, last: Run) -> None:
         """After a run that only read, this one gets a snapshot. After others it waits for its turn, and reads ahead."""
         scope, advice = self._scope, self.deadline.at_most(ADVICE_SECONDS)
         if not last._writes:
@@ -219,7 +216,7 @@ async def _turn(scope: Scope, reserve: int, keys: list[bytes], deadline: Deadlin
         await request.execute("take_turn", Kind.READ)
 
 
-async def transact(scope: Scope, function: Callable[[Run], Awaitable[T]], deadline: Deadline) -> T:
+async def transact[T](scope: Scope, function: Callable[[Run], Awaitable[T]], deadline: Deadline) -> T:
     last, runs = None, 0
     while True:
         run = Run(scope, deadline)
@@ -239,7 +236,7 @@ async def transact(scope: Scope, function: Callable[[Run], Awaitable[T]], deadli
         last = run
 
 
-async def _once(run: Run, function: Callable[[Run], Awaitable[T]]) -> tuple[T] | None:
+async def _once[T](run: Run, function: Callable[[Run], Awaitable[T]]) -> tuple[T] | None:
     """None if it has to run again."""
     try:
         try:

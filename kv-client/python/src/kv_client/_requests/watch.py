@@ -67,7 +67,7 @@ def start_of(
 class Watching:
     """The caller's end."""
 
-    def __init__(self, scope: Scope, follower: "_Follower", deadline: Deadline) -> None:
+    def __init__(self, scope: Scope, follower: _Follower, deadline: Deadline) -> None:
         self.positions = Positions()
         self.is_stopped = False
         self._scope = scope
@@ -76,7 +76,7 @@ class Watching:
         self._job.future.add_done_callback(lambda _: follower.commits.closed.set(True))
 
     @staticmethod
-    async def begin(scope: Scope, start: pb.StartWatch, after: bytes | None, deadline: Deadline) -> "Watching":
+    async def begin(scope: Scope, start: pb.StartWatch, after: bytes | None, deadline: Deadline) -> Watching:
         if after is not None and start.after_timestamp:
             raise arguments.invalid("after_version", "cannot be combined with after")
         follower = _Follower(scope.behind(), start, Positions() if after is None else Positions.stored(after))
