@@ -1,14 +1,14 @@
 module example.com/kv/kvotel
 
-go 1.26.0
+go 1.27.0
 
 require (
 	example.com/kv v0.0.0
-	go.opentelemetry.io/otel v1.47.0 // attributes and status codes
-	go.opentelemetry.io/otel/metric v1.47.0 // the metrics API
-	go.opentelemetry.io/otel/sdk v1.47.0 // records spans in tests
-	go.opentelemetry.io/otel/sdk/metric v1.47.0 // records metrics in tests
-	go.opentelemetry.io/otel/trace v1.47.0 // the tracing API
+	go.opentelemetry.io/otel v1.48.0 // attributes and status codes
+	go.opentelemetry.io/otel/metric v1.48.0 // the metrics API
+	go.opentelemetry.io/otel/sdk v1.48.0 // records spans in tests
+	go.opentelemetry.io/otel/sdk/metric v1.48.0 // records metrics in tests
+	go.opentelemetry.io/otel/trace v1.48.0 // the tracing API
 )
 
 require (
@@ -16,13 +16,13 @@ require (
 	github.com/go-logr/logr v1.4.4 // indirect
 	github.com/go-logr/stdr v1.2.2 // indirect
 	github.com/google/uuid v1.6.0 // indirect
-	go.opentelemetry.io/auto/sdk v1.2.1 // indirect
-	go.opentelemetry.io/otel/log v1.47.0 // indirect
-	golang.org/x/net v0.60.0 // indirect
-	golang.org/x/sync v0.23.0 // indirect
-	golang.org/x/sys v0.48.0 // indirect
-	golang.org/x/text v0.42.0 // indirect
-	google.golang.org/genproto/googleapis/rpc v0.0.0-20260921155816-b14227669459 // indirect
+	go.opentelemetry.io/auto/sdk v1.2.2 // indirect
+	go.opentelemetry.io/otel/log v1.48.0 // indirect
+	golang.org/x/net v0.65.0 // indirect
+	golang.org/x/sync v0.25.0 // indirect
+	golang.org/x/sys v0.51.0 // indirect
+	golang.org/x/text v0.45.0 // indirect
+	google.golang.org/genproto/googleapis/rpc v0.0.0-20261221170044-6871568f69e5 // indirect
 	google.golang.org/grpc v1.86.0 // indirect
 	google.golang.org/protobuf v1.36.12 // indirect
 )

@@ -91,7 +91,7 @@ func (r *recorder) snapshot() []sample {
 // It reads Linux's CPU-time clocks, because /proc counts in steps of 10 ms, which is more than a page may take.
 func cpuSeconds(pids string) float64 {
 	var total time.Duration
-	for _, text := range strings.Fields(strings.ReplaceAll(pids, ",", " ")) {
+	for text := range strings.FieldsSeq(strings.ReplaceAll(pids, ",", " ")) {
 		pid, err := strconv.Atoi(text)
 		must(err)
 		// The result of clock_getcpuclockid(3).

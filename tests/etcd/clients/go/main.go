@@ -83,8 +83,7 @@ func retryWithLogin(session *concurrency.Session, subject string, call func() er
 }
 
 func isOutage(err error) bool {
-	var known rpctypes.EtcdError
-	if errors.As(rpctypes.Error(err), &known) {
+	if known, ok := errors.AsType[rpctypes.EtcdError](rpctypes.Error(err)); ok {
 		// The Lock service returns the texts of these errors with the code Unknown.
 		return known.Code() == codes.Unavailable || slices.ContainsFunc(outages, func(outage error) bool {
 			return outage.Error() == known.Error()
