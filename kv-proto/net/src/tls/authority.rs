@@ -127,6 +127,8 @@ impl Authority {
         let name = if let Holder::Named(name) = &holder { name.as_str() } else { holder.uri() };
         params.distinguished_name.push(DnType::CommonName, name);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        // RFC 5280 requires it, and Python's ssl module refuses a certificate without it.
+        params.use_authority_key_identifier_extension = true;
         params.extended_key_usages = match holder {
             Holder::Node => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
             Holder::Operator | Holder::Named(_) => vec![ExtendedKeyUsagePurpose::ClientAuth],
