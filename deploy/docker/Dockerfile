@@ -6,7 +6,7 @@
 # programs. For those of scripts/dist, give target/production as the context, and --build-arg BUILDER=debian:12-slim.
 #
 # scripts/release replaces the defaults of BUILDER, KV_VERSION and KV_COMMIT in the archive's copy of this file.
-ARG BUILDER=rust:1.95-bookworm
+ARG BUILDER=rust:1.100-bookworm
 FROM ${BUILDER} AS build
 
 WORKDIR /src

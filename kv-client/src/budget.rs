@@ -37,7 +37,7 @@ impl Budget {
     }
 
     fn change(&self, to: impl Fn(u32) -> Option<u32>) -> bool {
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, to).is_ok()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, to).is_ok()
     }
 }
 

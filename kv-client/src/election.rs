@@ -69,7 +69,6 @@ impl Election {
 
     /// Streams the current leader and then each change, with `None` for no leader. The stream outlasts outages, and
     /// skips a leader that has already resigned when it is polled.
-    #[must_use]
     pub fn observe(&self) -> BoxStream<'static, Result<Option<Leader>>> {
         let observer = Observer { election: self.clone(), changes: None, reported: None };
         let leaders = stream::try_unfold(observer, |mut observer| async move {

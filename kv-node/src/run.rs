@@ -143,7 +143,6 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs a node until a stop signal or a fatal error. The future is boxed here, or every binary that calls this would
 /// compile it again.
-#[must_use]
 pub fn run(config: Config) -> LocalBoxFuture<'static, Result<Ended, RunError>> {
     Box::pin(run_to_end(config))
 }

@@ -59,7 +59,7 @@ fn compile_bindings(source: &str) -> Result<(), Box<dyn Error>> {
     let headers = format!("{source}/rocksdb/include");
     cxx_build::bridge("src/bridge.rs")
         .files(SOURCES.map(|name| format!("src/{name}.cc")))
-        .std("c++20")
+        .std("c++23")
         .flag("-isystem")
         .flag(&headers)
         // As in the library: the linker may keep our copy of an inline function for all of RocksDB.
@@ -74,7 +74,7 @@ fn compile_bindings(source: &str) -> Result<(), Box<dyn Error>> {
     }
     // For clang-tidy and editors.
     let flags =
-        ["-std=c++20", "-Wall", "-Wextra", "-Icxxbridge/crate", "-isystem", "cxxbridge/include", "-isystem", &headers];
+        ["-std=c++23", "-Wall", "-Wextra", "-Icxxbridge/crate", "-isystem", "cxxbridge/include", "-isystem", &headers];
     fs::write(format!("{}/compile_flags.txt", env::var("OUT_DIR")?), flags.join("\n"))?;
     Ok(())
 }

@@ -207,7 +207,7 @@ impl Clock {
         let steady_ms = self.steady_ms();
         let set_back =
             |last| self.is_far_ahead(Timestamp(last), steady_ms).then_some(Timestamp::from_millis(steady_ms).0);
-        let _ = self.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, set_back);
+        let _ = self.last.try_update(Ordering::AcqRel, Ordering::Acquire, set_back);
     }
 
     /// The node's time in milliseconds since the Unix epoch, or None while it has none. Expiry decisions use this time.
@@ -241,7 +241,7 @@ impl Clock {
             stamp = self.millis().map(|now_ms| Timestamp::from_millis(now_ms).max(Timestamp(last).next()));
             stamp.map(|stamp| stamp.0)
         };
-        let _ = self.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, advance);
+        let _ = self.last.try_update(Ordering::AcqRel, Ordering::Acquire, advance);
         stamp
     }
 

@@ -32,7 +32,7 @@ install_cargo_tool() {
         install_once "$directory" "the released binary of $1 $2" "It is compiled instead." install_release "$1" "$2" "$hash" && return
     fi
     install_once "$directory" "$1 $2 from source, which takes several minutes" \
-        "This needs Rust 1.91 or newer. Check that cargo reaches its registry." compile_cargo_tool "$1" "$2"
+        "Check that cargo reaches its registry." compile_cargo_tool "$1" "$2"
 }
 
 # download URL FILE

@@ -4,12 +4,11 @@
 # copy_dependencies FROM TO: copies the compiled third-party crates of a build, such as target/debug, unless TO exists.
 copy_dependencies() {
     local from="$1" to="$2"
-    [[ -d "$from/deps" && ! -d "$to" ]] || return 0
+    [[ -d "$from/build" && ! -d "$to" ]] || return 0
     mkdir -p "$to.partial"
     (
         cd "$from" || exit
-        find .fingerprint build deps -mindepth 1 -maxdepth 1 ! -name 'kv*' ! -name 'libkv*' \( -type d -o -name 'lib*' \) \
-            -exec cp -a --parents -t "$to.partial" {} +
+        find build -mindepth 1 -maxdepth 1 ! -name 'kv*' -exec cp -a --parents -t "$to.partial" {} +
     )
     mv "$to.partial" "$to"
 }

@@ -34,7 +34,7 @@ lint_if_changed() {
 }
 
 lint_cpp_if_changed() {
-    if select_lint C++ && have clang-tidy "the lint of C++"; then lint_cpp; fi
+    if select_lint C++ && have clang-tidy-22 "the lint of C++"; then lint_cpp; fi
 }
 
 # Installs the tools of the lints that stage_scripts will run.
@@ -105,8 +105,8 @@ lint_go() {
 # By kv-raft/env/.clang-tidy, with the compiler flags that the crate's build script wrote last.
 lint_cpp() {
     local flags newest=
-    for flags in "$CARGO_TARGET_DIR"/debug/build/kv-env-*/out/compile_flags.txt; do
+    for flags in "$CARGO_TARGET_DIR"/debug/build/kv-env/*/out/compile_flags.txt; do
         if [[ -z "$newest" || "$flags" -nt "$newest" ]]; then newest="$flags"; fi
     done
-    clang-tidy --quiet -p "${newest%/*}" kv-raft/env/src/*.cc
+    clang-tidy-22 --quiet -p "${newest%/*}" kv-raft/env/src/*.cc
 }

@@ -110,7 +110,7 @@ install_application_jars() {
 install_gate_tools() {
     required_in_ci install_postgresql
     if [[ "${CI:-}" == true ]] && ! python3 -c 'import ensurepip' 2>/dev/null; then install_system_package python3-venv; fi
-    install_in_ci npm:npm openssl:openssl ruby:ruby mkfs.ext4:e2fsprogs clang-tidy:clang-tidy
+    install_in_ci npm:npm openssl:openssl ruby:ruby mkfs.ext4:e2fsprogs clang-tidy-22:clang-tidy-22
     required_in_ci unpack_for redis-server "${REDIS_TOOLS[@]}" redis-server
     required_in_ci install_python
     required_in_ci install_redis_npm

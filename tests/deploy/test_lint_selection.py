@@ -45,7 +45,7 @@ class LintSelection(ScriptSandbox):
 
     def setUp(self) -> None:
         super().setUp()
-        for name in ("python3", "npm", "go", "mvn", "shellcheck", "ruby", "cargo", "clang-tidy"):
+        for name in ("python3", "npm", "go", "mvn", "shellcheck", "ruby", "cargo", "clang-tidy-22"):
             self.stub(name, "")
         for name in CLIENTS:
             self.stub(name, f'[[ "$1" != lint ]] || echo linted {name}', self.root / "scripts/clients")

@@ -139,7 +139,7 @@ class Installers(ScriptSandbox):
         self.stub("python3", PYTHON)
         self.stub("apt-get", 'touch "${!#}_1.deb"')
         self.stub("mvn", 'for word; do [[ "$word" != -DoutputDirectory=* ]] || mkdir -p "${word#*=}"; done')
-        for name in ("npm", "go", "dpkg-deb", "shellcheck", "ruby", "openssl", "mkfs.ext4", "clang-tidy"):
+        for name in ("npm", "go", "dpkg-deb", "shellcheck", "ruby", "openssl", "mkfs.ext4", "clang-tidy-22"):
             self.stub(name, "")
         self.commit()
 

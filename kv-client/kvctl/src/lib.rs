@@ -16,7 +16,6 @@ mod io;
 use std::process::ExitCode;
 
 /// Runs kvctl with the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     cli::run::main().into()
 }

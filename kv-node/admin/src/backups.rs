@@ -35,7 +35,6 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the backup schedules whenever this node leads the catalog shard, until cancelled.
-#[must_use]
 pub fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         loop {

@@ -38,7 +38,6 @@ const STOPPED_INTERVAL_MAX: Duration = Duration::from_secs(300);
 const LOST_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
 /// Keeps [`NodeShared::consumers`] up to date until cancelled.
-#[must_use]
 pub fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let (found, groups) = watch::channel(BTreeSet::new());

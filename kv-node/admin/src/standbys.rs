@@ -51,7 +51,6 @@ struct Reading {
 }
 
 /// Keeps [`NodeShared::standbys`] up to date until cancelled.
-#[must_use]
 pub fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut client = None;

@@ -37,7 +37,6 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 const TAKEOVER_RANK_MAX: u32 = 8;
 
 /// Serves the webhook that the catalog names, until cancelled.
-#[must_use]
 pub fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut version = shared.current.watch();
@@ -53,7 +52,7 @@ pub fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) -> BoxFuture<'
                 false
             };
             let serve = async {
-                let Some(webhook) = &webhook else { return std::future::pending::<Infallible>().await };
+                let Some(webhook) = &webhook else { match std::future::pending::<Infallible>().await {} };
                 let hold = Duration::from_secs(webhook.hold_seconds.max(1).into());
                 let interval = (hold / 4).min(HEARTBEAT_INTERVAL_MAX);
                 tokio::select! {

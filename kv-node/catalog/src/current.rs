@@ -394,7 +394,7 @@ mod tests {
     async fn a_hung_disk_delays_only_the_file_which_gets_the_newest_catalog_afterwards() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("catalog.bin");
-        let (recover, hung) = std::sync::mpsc::channel();
+        let (recover, hung) = std::sync::mpsc::sync_channel(0);
         let current = CurrentCatalog::open_with(file.clone().into(), false, Arc::new(HungDisk(hung.into()))).unwrap();
         let detect = async {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;

@@ -64,7 +64,6 @@ impl StoreError {
 }
 
 /// Reads all records linearizably. Requires the leader.
-#[must_use]
 pub fn read(replica: &Replica) -> BoxFuture<'_, Result<Records, StoreError>> {
     Box::pin(async move {
         let view = replica.read(ReadMode::Linearizable).await.map_err(read_error)?;
@@ -95,7 +94,6 @@ pub fn load(view: &ReadView) -> Result<Records, StoreError> {
 }
 
 /// Applies a change that was planned from `base`, and returns a catalog version that includes it. Requires the leader.
-#[must_use]
 pub fn apply<'a>(
     replica: &'a Replica,
     base: &'a Records,

@@ -47,7 +47,6 @@ pub fn response(message: &impl Message) -> Body {
 
 /// Refuses every watch of a stream, and leaves the stream open, as etcd does. jetcd gets a new token after such a
 /// refusal, but not after the failure of a stream.
-#[must_use]
 pub fn refuse_watches(body: Body, header: ResponseHeader, error: Error, stop: &CancellationToken) -> Body {
     let refusal = frame(&WatchResponse {
         header: Some(header),

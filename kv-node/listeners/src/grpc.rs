@@ -72,7 +72,6 @@ pub struct GrpcListener {
 
 impl GrpcListener {
     /// Starts serving on `port`. `services` returns the services to expose, and may spawn their tasks on the listener.
-    #[must_use]
     pub fn start<'a>(
         port: Port,
         shared: Arc<NodeShared>,

@@ -37,7 +37,6 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const BUFFER_BYTES: usize = 16 << 10;
 
 /// Serves one connection. After `closing` it takes no further request, and soon after `stop` it is dropped.
-#[must_use]
 pub fn serve(
     connection: Connection,
     routes: axum::Router,

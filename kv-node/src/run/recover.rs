@@ -97,7 +97,6 @@ impl From<IdentityError> for RecoverError {
 /// excluded.
 ///
 /// The future is boxed here so that each calling binary does not compile it again.
-#[must_use]
 pub fn recover<'a>(
     config: &'a Config,
     shard: ShardId,

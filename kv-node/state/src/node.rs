@@ -136,7 +136,6 @@ impl Node {
 
     /// Stops the controller, the replicas and the network, then flushes and closes the engines. Call after the last
     /// request has completed.
-    #[must_use]
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let host = &self.shared.host;

@@ -37,8 +37,8 @@ mod context;
 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, StatusCode};
-use axum::response::{Html, IntoResponse as _, Redirect, Response};
-use maud::Markup;
+use axum::response::{IntoResponse as _, Redirect, Response};
+use maud::Html;
 
 use self::context::PageContext;
 use crate::call::Call;
@@ -48,7 +48,7 @@ use crate::summary::Cache;
 use crate::url;
 
 /// A rendered page or page fragment.
-type PageResult = Result<Markup, Problem>;
+type PageResult = Result<Html, Problem>;
 
 pub(crate) async fn answer(call: Call, summaries: &Cache) -> Result<Response, Problem> {
     let path = call.head.uri.path().trim_end_matches('/').to_owned();
@@ -87,7 +87,7 @@ pub(crate) async fn answer(call: Call, summaries: &Cache) -> Result<Response, Pr
                     )
                 }
             };
-            (status, Html(shown.into_string())).into_response()
+            (status, axum::response::Html(shown.into_string())).into_response()
         }
     })
 }

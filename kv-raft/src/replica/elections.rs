@@ -102,7 +102,7 @@ impl Replica {
             UNTIL_MAJORITY => self.delay_after_restart().map(|delay| self.end_of(delay)),
             until => (until <= self.context.now_ms() && !self.is_election_pending()).then_some(0),
         };
-        if self.candidacy.delayed_until.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).is_ok() {
+        if self.candidacy.delayed_until.try_update(Ordering::AcqRel, Ordering::Acquire, next).is_ok() {
             self.set_elections();
         }
     }

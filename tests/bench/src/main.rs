@@ -30,6 +30,8 @@ mod machine;
 mod smoke;
 
 use clap::Parser as _;
+// Its build script supplies the RocksDB library.
+use kv_env as _;
 
 /// The nodes' allocator. The load generator must be cheap, since it shares CPUs with the systems under test. The
 /// RocksDB microbenchmarks also use it.

@@ -31,9 +31,9 @@ const SHARDS_MAX: usize = 4;
 pub(crate) struct State {
     pub(crate) durable: Durable,
     /// The tasks that serve requests, in ascending order.
-    coordinators: SmallVec<[Id; 4]>,
+    coordinators: SmallVec<Id, 4>,
     /// In ascending order.
-    resolvers: SmallVec<[Id; 24]>,
+    resolvers: SmallVec<Id, 24>,
     strays: IdSet,
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct Cluster {
     pub(crate) histories: Table<History>,
     /// The shard that is split, or the source of the merge.
     changing: Option<ShardId>,
-    recoveries: HashMap<Id, SmallVec<[Id; 2]>>,
+    recoveries: HashMap<Id, SmallVec<Id, 2>>,
     requests: HashMap<(usize, Timestamp), Id>,
 }
 
@@ -154,7 +154,7 @@ impl Cluster {
     pub(crate) fn events(&mut self, state: &State, events: &mut Vec<Event>) {
         let durable = &state.durable;
         let answers = &self.histories.get(durable.history).answers;
-        let mut unsent = SmallVec::<[_; 4]>::new();
+        let mut unsent = SmallVec::<_, 4>::new();
         for (index, (request, answer)) in self.config.requests.iter().zip(answers).enumerate() {
             // Equal requests are interchangeable, so they start in order.
             if answer.is_none() && !unsent.contains(&request) {
@@ -240,7 +240,7 @@ impl Cluster {
             *task = self.listen(&state.durable, earlier, executed.filter(|_| !is_new));
             if is_new || *task != earlier {
                 let continuations = self.tasks.continuations(&self.config, &mut self.shards, *task).iter();
-                let all: SmallVec<[_; 8]> = continuations.map(|next| Arc::clone(&next.progress)).collect();
+                let all: SmallVec<_, 8> = continuations.map(|next| Arc::clone(&next.progress)).collect();
                 all.iter().for_each(|progress| self.add(state, progress));
             }
             index += 1;
@@ -250,7 +250,7 @@ impl Cluster {
 
     /// Lets a task hear the reply to the message that was just executed, and the replies that change no shard.
     fn listen(&mut self, durable: &Durable, mut task: Id, executed: Option<Exchange>) -> Id {
-        for message in SmallVec::<[Id; SHARDS_MAX]>::from_slice(self.tasks.awaited(task)) {
+        for message in SmallVec::<Id, SHARDS_MAX>::from(self.tasks.awaited(task)) {
             let delivery = self.delivery(durable, message);
             let read = delivery.is_read.then_some(Exchange { message, reply: delivery.reply });
             for exchange in executed.filter(|executed| executed.message == message).into_iter().chain(read) {
@@ -303,7 +303,7 @@ impl Cluster {
     }
 
     /// Returns the jobs that a shard's leader starts for its records.
-    fn recoveries(&mut self, shard: Id) -> SmallVec<[Id; 2]> {
+    fn recoveries(&mut self, shard: Id) -> SmallVec<Id, 2> {
         let jobs = self.recoveries.entry(shard).or_insert_with(|| {
             let records = self.shards.records(shard);
             let jobs =

@@ -123,7 +123,13 @@ pub async fn settings(address: &str) -> Result<BTreeMap<u16, u32>> {
     ensure!(kind == SETTINGS, "the server's first frame has type {kind}");
     let mut settings = vec![0; usize::try_from(u32::from_be_bytes([0, high, middle, low]))?];
     or_timeout(stream.read_exact(&mut settings)).await??;
-    Ok(settings.chunks_exact(6).map(|mut setting| (setting.get_u16(), setting.get_u32())).collect())
+    Ok(settings
+        .as_chunks::<6>()
+        .0
+        .iter()
+        .map(|setting| &setting[..])
+        .map(|mut setting| (setting.get_u16(), setting.get_u32()))
+        .collect())
 }
 
 /// Reads a response to its end, and returns the call's status.

@@ -472,8 +472,9 @@ pub(crate) fn without_aws_settings(command: &mut Command) {
 pub fn binary(name: &str) -> Result<PathBuf> {
     let own = std::env::current_exe()?;
     let beside = own.parent().context("the test binary has no parent directory")?;
-    let is_test = beside.ends_with("deps");
-    let built = if is_test { beside.parent().unwrap_or(beside) } else { beside };
+    // Cargo leaves a test program in PROFILE/build/PACKAGE/HASH/out.
+    let profile = beside.ancestors().nth(4).filter(|_| beside.ends_with("out"));
+    let (built, is_test) = (profile.unwrap_or(beside), profile.is_some());
     let chosen = std::env::var_os("TEST_BINARIES");
     if is_test && chosen.is_none() {
         plain_cargo::prepare(built)?;

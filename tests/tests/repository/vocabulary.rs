@@ -80,7 +80,7 @@ fn comments(path: &str, source: &str) -> String {
     let lines = source.lines().filter_map(|line| line.trim_start().strip_prefix(marker));
     let parts: Vec<&str> = source.split("\"\"\"").collect();
     // A string in triple quotes is a docstring if it begins a line.
-    let docstrings = parts.chunks_exact(2).filter_map(|pair| match pair {
+    let docstrings = parts.as_chunks::<2>().0.iter().filter_map(|pair| match pair {
         [code, text] if is_python && (code.is_empty() || code.trim_end_matches(' ').ends_with('\n')) => Some(*text),
         _ => None,
     });

@@ -51,7 +51,8 @@ pub(super) struct Http {
 
 impl Http {
     pub(super) fn new(tls: &Arc<ClientConfig>, Proxies { http, https, exempt, .. }: Proxies) -> Self {
-        let proxies = Arc::new(Matcher::builder().http(http).https(https).no(format!("{exempt},{LOOPBACK}")).build());
+        let proxies =
+            Arc::new(Matcher::builder().http(http).https(https).no(format!("{exempt},{LOOPBACK}")).build_lossy());
         let dialer = Dialer { tls: Arc::clone(tls), proxies: Arc::clone(&proxies) };
         let connector: HttpsConnector<Dialer> = HttpsConnector::from((dialer, Arc::clone(tls)));
         Self { client: Client::builder(TokioExecutor::new()).build(connector), proxies }

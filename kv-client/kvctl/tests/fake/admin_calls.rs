@@ -132,7 +132,7 @@ admin! {
             advice: "one key takes 71 % of shard 4; read it with bounded staleness or spread it over several keys".into(),
         };
         let is_asked_for = ["", "default"].contains(&input.keyspace.as_str());
-        Ok(admin::ListLoadsResponse { shards: Some(shard).filter(|_| is_asked_for).into_iter().collect() })
+        Ok(admin::ListLoadsResponse { shards: is_asked_for.then_some(shard).into_iter().collect() })
     };
     get_balance(GetBalanceRequest) -> GetBalanceResponse = |fake, _input| {
         let load = admin::NodeLoad { node_id: 1, r#use: 0.33, cores_used: 1.31, cores: 4, ..Default::default() };

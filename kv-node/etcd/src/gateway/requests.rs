@@ -33,7 +33,6 @@ const DEPTH_MAX: usize = 127;
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Translates the JSON body of a call to the messages that the frontend reads.
-#[must_use]
 pub fn to_protobuf(method: Method, json: Body, memory: &Account) -> Body {
     let signature = schema::signature(method);
     let is_open = method.is_public() || method == Method::Watch;

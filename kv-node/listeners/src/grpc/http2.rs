@@ -105,7 +105,6 @@ impl Http2Server {
     }
 
     /// Serves connections until `incoming` ends. Then sends GOAWAY, and waits for the connections to close.
-    #[must_use]
     pub fn serve(
         mut self,
         mut incoming: BoxStream<'static, io::Result<Connection>>,

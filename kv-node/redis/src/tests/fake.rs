@@ -358,7 +358,7 @@ impl Caller for User {
         if self.1.is_rate_limited.load(SeqCst) || read_keys(job).any(|key| key.ends_with(b"limited")) {
             return Err(ServiceError::quota_exceeded("a rate limit", Duration::from_secs(2)));
         }
-        if self.1.short_refusals.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+        if self.1.short_refusals.try_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
             return Err(ServiceError::quota_exceeded("a rate limit", Duration::from_millis(100)));
         }
         Ok(())

@@ -35,7 +35,6 @@ pub struct Services {
 
 impl Grpc {
     /// Starts serving on `port`.
-    #[must_use]
     pub fn start(port: Port, services: Services, config: &Config) -> BoxFuture<'_, Self> {
         let Services { server, others } = services;
         let shared = Arc::clone(server.shared());

@@ -54,7 +54,6 @@ pub struct Arguments {
 }
 
 /// Runs the command. The future is boxed here so that each calling binary does not compile it again.
-#[must_use]
 pub fn run<'a>(config: &'a Config, arguments: &'a Arguments) -> LocalBoxFuture<'a, Result<()>> {
     Box::pin(async move {
         // The owner of the directory may be unable to read these files.

@@ -202,7 +202,7 @@ impl ConnectionLimiter {
     #[must_use]
     pub fn take(&self) -> Arc<ConnectionPermit> {
         let add = |open: u32| (open < self.clients_max.load(Ordering::Relaxed)).then(|| open + 1);
-        let held = match self.clients.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) {
+        let held = match self.clients.try_update(Ordering::Relaxed, Ordering::Relaxed, add) {
             Ok(_) => PermitKind::Client { _permit: ClientPermit(Arc::clone(&self.clients)) },
             Err(_) => PermitKind::Overflow { _file: Arc::clone(&self.overflow_files).try_acquire_owned().ok() },
         };

@@ -117,7 +117,6 @@ pub struct Engines {
 impl Node {
     /// Starts a node; returns once its replicas run, which does not need any other node. Only a node that joins for
     /// the first time waits for the cluster.
-    #[must_use]
     pub fn start(parts: StartParts) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::open_and_start(parts))
     }

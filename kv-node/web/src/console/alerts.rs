@@ -7,7 +7,7 @@ use kv_view::doctor::{Finding, Severity};
 use kv_view::human;
 use kv_view::text::shorten;
 use kv_view::webhook::WebhookView;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageResult;
 use super::context::PageContext;
@@ -44,7 +44,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
 }
 
 /// Renders the state of the webhook, without any part of its URL.
-fn webhook(view: &WebhookView) -> Markup {
+fn webhook(view: &WebhookView) -> Html {
     if view.origin.is_none() {
         let help = html! { div.padded {
             p.dim { "No webhook is set. The cluster can send each problem to a receiver of Alertmanager's format:" }
@@ -71,7 +71,7 @@ pub(super) fn form(verb: &str) -> Option<Form> {
 }
 
 /// Renders a finding with at most `commands` suggested commands.
-pub(super) fn finding(finding: &Finding, summary: &Summary, commands: usize) -> Markup {
+pub(super) fn finding(finding: &Finding, summary: &Summary, commands: usize) -> Html {
     let tone = match finding.severity {
         Severity::Critical => Tone::Bad,
         Severity::Warning => Tone::Warn,

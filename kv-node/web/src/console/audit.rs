@@ -8,7 +8,7 @@ use kv_proto::pb::access::v1::{AuditGap, QueryAuditRequest, SecurityMode, Verb, 
 use kv_view::audit::{describe_gap, verdict};
 use kv_view::human;
 use kv_view::text::{shorten, show};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::PageResult;
@@ -44,7 +44,7 @@ impl AuditLine {
         parsed.unwrap_or_else(|| Self { on: text, outcome: "damaged line".to_owned(), ..Self::default() })
     }
 
-    fn outcome(&self) -> Markup {
+    fn outcome(&self) -> Html {
         html! {
             @match self.outcome.as_str() {
                 "ok" => { (state(Tone::Good, "ok")) }
@@ -59,11 +59,11 @@ impl AuditLine {
     }
 }
 
-fn field(text: &str) -> Markup {
+fn field(text: &str) -> Html {
     known((!text.is_empty()).then(|| shorten(&show(text.as_bytes()), CHARS_SHOWN)))
 }
 
-fn missing(unreached: &[u64], gaps: &[AuditGap]) -> Markup {
+fn missing(unreached: &[u64], gaps: &[AuditGap]) -> Html {
     html! {
         @if !unreached.is_empty() { (incomplete(format!("No response from {}.", human::nodes(unreached)))) }
         @for gap in gaps { (incomplete(format!("Events are missing: {}.", describe_gap(gap)))) }

@@ -8,7 +8,7 @@ use kv_view::encryption::EncryptionView;
 use kv_view::human;
 use kv_view::restore_needs::{INTRODUCTION, RestoreNeeds};
 use kv_view::schedules::{ScheduleView, is_archive_behind, is_overdue, quoted, retention_command, unarchived_warning};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageResult;
 use super::context::PageContext;
@@ -19,7 +19,7 @@ use crate::url;
 
 const DAY: u64 = 86_400;
 
-fn status(schedule: &ScheduleView, is_behind: bool) -> Markup {
+fn status(schedule: &ScheduleView, is_behind: bool) -> Html {
     let mut warnings = Vec::from_iter(unarchived_warning(&schedule.unarchived));
     warnings.extend((!schedule.warning.is_empty()).then(|| schedule.warning.clone()));
     match [&schedule.failure, &schedule.archive_failure].into_iter().find(|why| !why.is_empty()) {
@@ -36,11 +36,11 @@ struct CoveredKeyspace<'a> {
     name: &'a str,
     schedule: &'a str,
     range: Option<&'a RestorableRange>,
-    state: Markup,
+    state: Html,
 }
 
 /// Renders the restorable times of each keyspace, in the form that `--at` accepts.
-fn ranges(context: &PageContext, facts: &Facts) -> Markup {
+fn ranges(context: &PageContext, facts: &Facts) -> Html {
     let mut rows = Vec::new();
     for schedule in &facts.schedules {
         for keyspace in facts.keyspaces.iter().filter(|keyspace| schedule.selects(keyspace, &facts.tenants)) {
@@ -66,7 +66,7 @@ fn ranges(context: &PageContext, facts: &Facts) -> Markup {
 }
 
 /// Renders the parts between backticks as code.
-fn with_code(text: &str) -> Markup {
+fn with_code(text: &str) -> Html {
     html! { @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } } }
 }
 

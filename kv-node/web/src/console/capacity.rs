@@ -1,7 +1,7 @@
 //! The console's Capacity page: the report of `kvctl capacity`.
 
 use kv_view::capacity::{CapacityFigure, CapacityScenario, CapacityView, LoadFactor, Pressure};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageResult;
 use super::context::PageContext;
@@ -32,7 +32,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
     })
 }
 
-fn sizing(view: &CapacityView) -> Markup {
+fn sizing(view: &CapacityView) -> Html {
     let sizing = &view.sizing;
     let form = html! { form.bar.factor {
         input type="number" name="times" value=(view.times) min="1" max="1000" step="any" required aria-label="Times the load";
@@ -48,7 +48,7 @@ fn sizing(view: &CapacityView) -> Markup {
     card("Nodes for more load", form, content)
 }
 
-fn scenario(name: &'static str, scenario: &CapacityScenario, context: &PageContext) -> Markup {
+fn scenario(name: &'static str, scenario: &CapacityScenario, context: &PageContext) -> Html {
     let table = Table::new(name, &scenario.figures)
         .text("Resource", |figure| figure.resource.name())
         .text("State", |figure| state(tone(figure), figure.state.name()))

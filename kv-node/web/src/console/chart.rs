@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use kv_view::activity::ActivityView;
 use kv_view::human;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::parts::clock;
 
@@ -18,7 +18,7 @@ fn ceiling(highest: f64) -> f64 {
 }
 
 /// Renders the time axis. A point is drawn at the end of its step.
-fn times(activity: &ActivityView) -> Markup {
+fn times(activity: &ActivityView) -> Html {
     let span_ms = u64::from(activity.step_seconds) * 1000 * activity.points.len().saturating_sub(1) as u64;
     html! { div.x { @for age_ms in [span_ms, span_ms / 2, 0] { (clock(activity.until_ms.saturating_sub(age_ms), "minute")) } } }
 }
@@ -46,7 +46,7 @@ impl Line {
 }
 
 /// Renders a line chart. Its legend has the latest values, and all others for the script to show on hover.
-pub(super) fn lines(title: &str, activity: &ActivityView, lines: &[Line], show: fn(f64) -> String) -> Markup {
+pub(super) fn lines(title: &str, activity: &ActivityView, lines: &[Line], show: fn(f64) -> String) -> Html {
     let highest = lines.iter().flat_map(|line| &line.values).flatten().copied().fold(0.0, f64::max);
     let top = ceiling(highest);
     let end = activity.points.len().saturating_sub(1);
@@ -72,7 +72,7 @@ pub(super) fn lines(title: &str, activity: &ActivityView, lines: &[Line], show: 
 }
 
 /// Renders a heat map with one row per part of the keyspace. Darker cells had more requests.
-pub(super) fn heat(activity: &ActivityView) -> Markup {
+pub(super) fn heat(activity: &ActivityView) -> Html {
     let counts = || activity.heat.iter().flat_map(|row| &row.requests);
     let highest = counts().copied().max().unwrap_or(0).max(1);
     let all = counts().map(|count| *count as f64).sum::<f64>();

@@ -9,7 +9,7 @@ use kv_proto::ids::{CONSUMER_PREFIX, LEASE_PREFIX, LOCK_PREFIX};
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::{KeyValue, ListRoutesRequest, ScanRequest};
 use kv_view::human;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageResult;
 use super::context::PageContext;
@@ -20,21 +20,21 @@ use super::scan::{BoundedScan, LIMIT_REACHED, size_of_entries};
 use super::table::Table;
 use crate::url;
 
-type RenderEntries = fn(&PageContext, &[KeyValue]) -> Markup;
+type RenderEntries = fn(&PageContext, &[KeyValue]) -> Html;
 
-pub(super) async fn locks(context: &PageContext) -> Markup {
+pub(super) async fn locks(context: &PageContext) -> Html {
     page(context, LOCK_PREFIX, "Name begins with", lock_list).await
 }
 
-pub(super) async fn leases(context: &PageContext) -> Markup {
+pub(super) async fn leases(context: &PageContext) -> Html {
     page(context, LEASE_PREFIX, "ID begins with", lease_list).await
 }
 
-pub(super) async fn consumers(context: &PageContext) -> Markup {
+pub(super) async fn consumers(context: &PageContext) -> Html {
     page(context, CONSUMER_PREFIX, "Name begins with", consumer_list).await
 }
 
-async fn page(context: &PageContext, prefix: &'static str, hint: &str, render: RenderEntries) -> Markup {
+async fn page(context: &PageContext, prefix: &'static str, hint: &str, render: RenderEntries) -> Html {
     let content = content(context, prefix, render).await.unwrap_or_else(|problem| refusal(&problem));
     html! {
         form.bar role="search" {
@@ -60,7 +60,7 @@ async fn content(context: &PageContext, prefix: &'static str, render: RenderEntr
     }
     // A limited role may list only the whole prefix, so the search is a pattern and not a longer prefix.
     let mut pattern = Vec::from(prefix);
-    pattern.extend(context.text("q").bytes().flat_map(|byte| [b'\\', byte]).chain([b'*']));
+    pattern.extend(context.text("q").bytes().flat_map(|byte| [b'\\', byte]).chain(*b"*"));
     let mut scan =
         BoundedScan::new(ScanRequest { prefix: prefix.into(), pattern: pattern.into(), ..Default::default() });
     let mut entries = Vec::new();
@@ -87,15 +87,15 @@ fn drop_last_group(entries: &mut Vec<KeyValue>) {
 }
 
 /// Renders the time of a write. An age would go stale, because these pages do not refresh.
-fn written(version: Timestamp) -> Markup {
+fn written(version: Timestamp) -> Html {
     clock(version.millis(), "full")
 }
 
-fn owner(name: &str) -> Markup {
+fn owner(name: &str) -> Html {
     known((!name.is_empty()).then(|| brief(name.as_bytes())))
 }
 
-fn lock_list(context: &PageContext, entries: &[KeyValue]) -> Markup {
+fn lock_list(context: &PageContext, entries: &[KeyValue]) -> Html {
     let locks = stored::locks(entries);
     let claims = locks.iter().flat_map(|(name, claims)| claims.iter().map(move |claim| (name, claim)));
     let table = Table::new("locks", claims)
@@ -113,7 +113,7 @@ fn lock_list(context: &PageContext, entries: &[KeyValue]) -> Markup {
     card(human::count(locks.len(), "lock"), refresh(), table)
 }
 
-fn lease_list(context: &PageContext, entries: &[KeyValue]) -> Markup {
+fn lease_list(context: &PageContext, entries: &[KeyValue]) -> Html {
     let mut leases: Vec<_> = entries.iter().filter_map(stored::lease).collect();
     leases.sort_by_key(|lease| lease.id.0);
     let title = human::count(leases.len(), "lease");
@@ -129,7 +129,7 @@ fn lease_list(context: &PageContext, entries: &[KeyValue]) -> Markup {
     card(title, refresh(), table)
 }
 
-fn consumer_state(group: &StoredConsumer) -> Markup {
+fn consumer_state(group: &StoredConsumer) -> Html {
     match group.parts.iter().filter(|part| part.reader.is_none()).count() {
         0 => state(Tone::Good, "reading"),
         _ if group.members.is_empty() => state(Tone::Warn, "no members"),
@@ -137,11 +137,11 @@ fn consumer_state(group: &StoredConsumer) -> Markup {
     }
 }
 
-fn watched(group: &StoredConsumer) -> Markup {
+fn watched(group: &StoredConsumer) -> Html {
     html! { @if group.prefix.is_empty() { "all keys" } @else { code { (brief(&group.prefix)) } } }
 }
 
-fn consumer_list(context: &PageContext, entries: &[KeyValue]) -> Markup {
+fn consumer_list(context: &PageContext, entries: &[KeyValue]) -> Html {
     let groups = stored::consumers(entries);
     if let Some(group) = groups.iter().find(|group| group.name == context.text("name")) {
         return consumer(context, group);
@@ -161,7 +161,7 @@ fn consumer_list(context: &PageContext, entries: &[KeyValue]) -> Markup {
     card(title, refresh(), table)
 }
 
-fn consumer(context: &PageContext, group: &StoredConsumer) -> Markup {
+fn consumer(context: &PageContext, group: &StoredConsumer) -> Html {
     let about = facts(&[("State", consumer_state(group)), ("Prefix", watched(group))]);
     let members = Table::<&LockClaim>::new("members", &group.members)
         .prose("Member", |member| owner(&member.owner))

@@ -4,7 +4,7 @@ use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::admin::v1::{GetCompactionRequest, GetDiskUsageRequest, NodeCompaction};
 use kv_view::disk::{DataUsageView, DiskView, KeyspaceDiskView, NodeDiskView};
 use kv_view::human;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageResult;
 use super::context::PageContext;
@@ -53,7 +53,7 @@ fn with_data_columns<'a, T>(table: Table<'a, &'a T>, data: fn(&T) -> &DataUsageV
         .number("Garbage", human::size, move |row| Some(data(row).garbage_bytes))
 }
 
-fn nodes(view: &DiskView, compactions: &[NodeCompaction], context: &PageContext) -> Markup {
+fn nodes(view: &DiskView, compactions: &[NodeCompaction], context: &PageContext) -> Html {
     let link = |node: u64| context.link(&format!("console/disk?node={node}"));
     let table = Table::new("nodes", &view.nodes)
         .text("Node", |row| html! { a href=(link(row.node)) { "node " (row.node) } })
@@ -75,7 +75,7 @@ fn nodes(view: &DiskView, compactions: &[NodeCompaction], context: &PageContext)
     }
 }
 
-fn node_state(node: &NodeDiskView, compaction: Option<&NodeCompaction>) -> Markup {
+fn node_state(node: &NodeDiskView, compaction: Option<&NodeCompaction>) -> Html {
     html! {
         @if node.read_only { (state(Tone::Bad, "read-only")) } @else { (state(Tone::Good, "writable")) }
         @if let Some(running) = compaction.filter(|status| status.completed < status.requested) {
@@ -84,7 +84,7 @@ fn node_state(node: &NodeDiskView, compaction: Option<&NodeCompaction>) -> Marku
     }
 }
 
-fn keyspaces(keyspaces: &[KeyspaceDiskView], context: &PageContext) -> Markup {
+fn keyspaces(keyspaces: &[KeyspaceDiskView], context: &PageContext) -> Html {
     let table = Table::new("keyspaces", keyspaces).text("Keyspace", |row| row.keyspace.clone()).number(
         "Used",
         human::size,
@@ -95,7 +95,7 @@ fn keyspaces(keyspaces: &[KeyspaceDiskView], context: &PageContext) -> Markup {
         .render(context, "No replicas.")
 }
 
-fn pins(keyspaces: &[KeyspaceDiskView], context: &PageContext) -> Markup {
+fn pins(keyspaces: &[KeyspaceDiskView], context: &PageContext) -> Html {
     let rows = keyspaces.iter().flat_map(|keyspace| keyspace.pinned_by.iter().map(move |pin| (keyspace, pin)));
     Table::new("pins", rows)
         .text("Keyspace", |(keyspace, _)| keyspace.keyspace.clone())

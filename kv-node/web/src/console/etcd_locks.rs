@@ -10,7 +10,7 @@ use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::ScanRequest;
 use kv_view::etcd_locks::{ClaimView, LockSearch, Locks};
 use kv_view::human;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::time::Instant;
 
 use super::PageResult;
@@ -75,7 +75,7 @@ fn readable_prefixes(context: &PageContext) -> Vec<&[u8]> {
     prefixes
 }
 
-fn render(context: &PageContext, locks: &Locks) -> Markup {
+fn render(context: &PageContext, locks: &Locks) -> Html {
     let keyspace = url::encode(context.keyspace());
     let claims = locks.queues.iter().flat_map(|(name, queue)| {
         queue.iter().enumerate().map(move |(place, entry)| (name, entry, ClaimView::of(entry, place == 0)))

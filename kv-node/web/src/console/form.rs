@@ -7,18 +7,18 @@
 //! - An unedited field with the attribute `data-kept` sends that attribute's number, at the JSON path in `data-kept-
 //!   as`. For example, an unedited TTL field sends the key's original expiry time.
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use serde_json::Value;
 
 use crate::url;
 
 /// Renders a button that opens the form `NOUN/VERB` for the item `id`.
-pub(super) fn button(label: &str, form: &str, id: impl ToString) -> Markup {
+pub(super) fn button(label: &str, form: &str, id: impl ToString) -> Html {
     html! { button data-form={ (form) "?id=" (url::encode(id.to_string())) } { (label) } }
 }
 
 /// Renders a placeholder in a form's description, which the script fills with the value of the field `name`.
-pub(super) fn chosen(name: &str) -> Markup {
+pub(super) fn chosen(name: &str) -> Html {
     html! { b data-of=(name) {} }
 }
 
@@ -27,8 +27,8 @@ pub(super) struct Form {
     title: String,
     /// Method and path.
     request: String,
-    description: Markup,
-    fields: Vec<Markup>,
+    description: Html,
+    fields: Vec<Html>,
     has_dry_run: bool,
     is_final: bool,
     conflict: Option<&'static str>,
@@ -37,8 +37,8 @@ pub(super) struct Form {
 
 impl Form {
     /// Creates a form. `description` explains the effect of the change.
-    pub(super) fn new(title: impl Into<String>, request: impl Into<String>, description: impl Render) -> Self {
-        Self { title: title.into(), request: request.into(), description: description.render(), ..Self::default() }
+    pub(super) fn new(title: impl Into<String>, request: impl Into<String>, description: impl ToHtml) -> Self {
+        Self { title: title.into(), request: request.into(), description: description.to_html(), ..Self::default() }
     }
 
     /// Makes the preview validate the request with a dry run.
@@ -61,7 +61,7 @@ impl Form {
         Self { command: Some(command), ..self }
     }
 
-    pub(super) fn field(mut self, label: &str, input: Markup) -> Self {
+    pub(super) fn field(mut self, label: &str, input: Html) -> Self {
         self.fields.push(html! { label { span { (label) } (input) } });
         self
     }
@@ -99,7 +99,7 @@ impl Form {
         )
     }
 
-    pub(super) fn choice<V: Into<Value>, T: Render>(
+    pub(super) fn choice<V: Into<Value>, T: ToHtml>(
         self,
         label: &str,
         name: &str,
@@ -109,7 +109,7 @@ impl Form {
         self.field(label, html! { select name=(name) data-type="json" required { (options) } })
     }
 
-    pub(super) fn render(&self) -> Markup {
+    pub(super) fn render(&self) -> Html {
         html! {
             form method="dialog" autocomplete="off" spellcheck="false" data-request=(self.request) data-dry-run[self.has_dry_run]
                 data-conflict=[self.conflict] data-command=[&self.command] {

@@ -26,7 +26,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_view::etcd_store::StoreView;
 use kv_view::text::{shorten, show, utf8};
 use kv_view::{human, kubernetes};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use self::redis_values::RedisValue;
 use super::PageResult;
@@ -78,7 +78,7 @@ pub(super) fn brief(bytes: &[u8]) -> String {
     shorten(&shown, CHARS_SHOWN)
 }
 
-fn expiry(entry: &KeyValue) -> Markup {
+fn expiry(entry: &KeyValue) -> Html {
     match (entry.ttl_ms, entry.lease_id) {
         (None, 0) => html! { span.dim { "never" } },
         (Some(ms), 0) => html! { "in " (human::left(Duration::from_millis(ms))) },
@@ -128,7 +128,7 @@ pub(super) async fn count(context: &PageContext) -> Result<serde_json::Value, Pr
 }
 
 /// Renders links to the prefixes that the user may read.
-fn starting_points(context: &PageContext, keyspace: u32) -> Markup {
+fn starting_points(context: &PageContext, keyspace: u32) -> Html {
     let prefixes: BTreeSet<_> = context.grants(Verb::Read, keyspace).map(|grant| &grant.prefix).collect();
     empty(html! {
         @if may_read(context, keyspace, b"") {
@@ -143,7 +143,7 @@ fn starting_points(context: &PageContext, keyspace: u32) -> Markup {
 }
 
 /// Renders the figures of an etcd keyspace. Its watchers need the observe permission.
-async fn etcd_store(context: &PageContext) -> Markup {
+async fn etcd_store(context: &PageContext) -> Html {
     let reply = context.call.read_etcd(context.keyspace(), CallKind::Status(true).into()).await;
     let nodes = context.summary().map(|summary| summary.facts.nodes.as_slice()).unwrap_or_default();
     let store = StoreView::of(context.keyspace(), reply.as_ref().ok(), nodes);
@@ -289,7 +289,7 @@ async fn one(context: &PageContext, entry: &KeyValue) -> PageResult {
 }
 
 /// Renders a value, with JSON indented and a Kubernetes object summarised unless the user has asked for the stored bytes.
-fn whole_value(context: &PageContext, value: &[u8]) -> Markup {
+fn whole_value(context: &PageContext, value: &[u8]) -> Html {
     if let Some(summary) = kubernetes::summary(value) {
         let text = if context.text("view") == "raw" { show(value) } else { summary };
         return html! { (tabs(context, "view", &[("summary", "Summary"), ("raw", "Raw")])) pre.value { (text) } };
@@ -307,7 +307,7 @@ fn plain(value: &[u8]) -> Option<String> {
     utf8(value).filter(|text| !text.contains(['\r', '\0']))
 }
 
-fn watch(context: &PageContext, by: &str, bytes: &[u8]) -> Markup {
+fn watch(context: &PageContext, by: &str, bytes: &[u8]) -> Html {
     let path =
         format!("/v1/keyspaces/{}/watch?{by}={}&summaries=true", url::encode(context.keyspace()), url::encode(bytes));
     html! { section.card data-keep=(path) {

@@ -9,7 +9,7 @@ use kv_proto::pb::v1::KeyspaceIdentity;
 use kv_view::human;
 use kv_view::keyspaces::{shown_fast_failover, shown_kind, shown_state};
 use kv_view::shards::leader_of;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageResult;
 use super::context::PageContext;
@@ -57,7 +57,7 @@ pub(super) fn page(context: &PageContext) -> PageResult {
 }
 
 /// Renders a button whose form changes the listed keyspace, and no later one of its name.
-fn button_of(label: &str, verb: &str, keyspace: &Keyspace) -> Markup {
+fn button_of(label: &str, verb: &str, keyspace: &Keyspace) -> Html {
     let KeyspaceIdentity { id, generation } = keyspace.identity();
     let form = format!("keyspace/{verb}?id={}&keyspace_id={id}&generation={generation}", url::encode(&keyspace.name));
     html! { button data-form=(form) { (label) } }

@@ -4,7 +4,7 @@
 use axum::http::StatusCode;
 use kv_view::doctor::Severity;
 use kv_view::human::count;
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::PageResult;
 use super::context::PageContext;
@@ -33,7 +33,7 @@ const PAGES: [(&str, &[(&str, &str)]); 4] = [
     ),
 ];
 
-pub(super) fn page(name: &str, context: &PageContext, shown: PageResult) -> Markup {
+pub(super) fn page(name: &str, context: &PageContext, shown: PageResult) -> Html {
     let title = PAGES
         .iter()
         .flat_map(|(_, pages)| *pages)
@@ -73,11 +73,11 @@ pub(super) fn page(name: &str, context: &PageContext, shown: PageResult) -> Mark
     }
 }
 
-fn brand(context: &PageContext) -> Markup {
+fn brand(context: &PageContext) -> Html {
     html! { img src=(context.link("console/icon.svg")) alt="" width="22" height="22"; b { "kv" } }
 }
 
-fn navigation(name: &str, context: &PageContext) -> Markup {
+fn navigation(name: &str, context: &PageContext) -> Html {
     html! {
         aside {
             div.brand {
@@ -101,7 +101,7 @@ fn navigation(name: &str, context: &PageContext) -> Markup {
     }
 }
 
-fn health(summary: &Summary, context: &PageContext) -> Markup {
+fn health(summary: &Summary, context: &PageContext) -> Html {
     let problems = summary.findings.iter().filter(|finding| finding.severity < Severity::Note).count();
     let said = match summary.findings.first().map(|worst| worst.severity) {
         Some(Severity::Critical) => state(Tone::Bad, count(problems, "problem")),
@@ -111,7 +111,7 @@ fn health(summary: &Summary, context: &PageContext) -> Markup {
     html! { a.health href=(context.link("console/alerts")) { (said) } }
 }
 
-fn login(context: &PageContext) -> Markup {
+fn login(context: &PageContext) -> Html {
     html! {
         main.login { form.card method="post" data-login {
             div.brand { (brand(context)) }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use kv_view::human;
 use kv_view::shards::role;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageResult;
 use super::context::PageContext;
@@ -31,7 +31,7 @@ pub(super) fn page(context: &PageContext) -> PageResult {
     })
 }
 
-fn column(row: &Row<'_>, summary: &Summary) -> Markup {
+fn column(row: &Row<'_>, summary: &Summary) -> Html {
     let node = row.node;
     let mut held = BTreeMap::<&str, Vec<(u64, &str)>>::new();
     for (listing, shard) in summary.facts.shards.iter().filter_map(|listing| Some((listing, listing.shard.as_ref()?))) {
@@ -54,7 +54,7 @@ fn column(row: &Row<'_>, summary: &Summary) -> Markup {
     )
 }
 
-fn tiles(rows: &[Row<'_>]) -> Markup {
+fn tiles(rows: &[Row<'_>]) -> Html {
     let tile = |Row { node, tone, word, .. }: &Row<'_>| {
         html! {
             a.state.(tone.class()) href={ "nodes?node=" (node.node_id) } title={ (node.address) ": " (word) } { (node.node_id) }

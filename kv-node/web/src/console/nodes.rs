@@ -6,7 +6,7 @@ use kv_view::assessment::NodeHealth;
 use kv_view::doctor::{Finding, Severity, node_commands};
 use kv_view::human;
 use kv_view::nodes::{NodeRecordView, forecast, leaders, state_word};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageResult;
 use super::alerts;
@@ -74,7 +74,7 @@ pub(super) fn table<'a>(rows: impl Iterator<Item = Row<'a>>) -> Table<'a, Row<'a
         .number("Uptime", seconds, |row| Some(row.status?.uptime_seconds))
 }
 
-fn buttons(Row { node, is_down, .. }: &Row<'_>) -> Markup {
+fn buttons(Row { node, is_down, .. }: &Row<'_>) -> Html {
     let id = node.node_id;
     html! {
         @if *is_down || node.state() == NodeState::Drained { (button("Remove", "node/remove", id)) }
@@ -90,7 +90,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
     context.render_cluster(|context| render(context, charts)).await
 }
 
-fn render(context: &PageContext, charts: Markup) -> PageResult {
+fn render(context: &PageContext, charts: Html) -> PageResult {
     let summary = context.summary()?;
     let word = context.text("q").trim();
     let rows = rows(summary);
@@ -114,7 +114,7 @@ fn render(context: &PageContext, charts: Markup) -> PageResult {
 }
 
 /// Renders the balancer's remaining work and the imbalances that it cannot correct, if there are any.
-fn balancing(summary: &Summary) -> Markup {
+fn balancing(summary: &Summary) -> Html {
     let balance = summary.facts.balance.as_ref();
     let Some(balance) = balance.filter(|balance| balance.progress.is_some() || !balance.imbalances.is_empty()) else {
         return html! {};
@@ -130,7 +130,7 @@ fn balancing(summary: &Summary) -> Markup {
     card("Balancing", html! {}, content)
 }
 
-fn one(row: &Row<'_>, charts: Markup, summary: &Summary, context: &PageContext) -> Markup {
+fn one(row: &Row<'_>, charts: Html, summary: &Summary, context: &PageContext) -> Html {
     let node = row.node;
     let from_status = |text: fn(&NodeStatus) -> String| known(row.status.map(text));
     let about = facts(&[

@@ -4,7 +4,7 @@
 use kv_view::doctor::Severity;
 use kv_view::human;
 use kv_view::shards::data_bytes;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageResult;
 use super::context::PageContext;
@@ -24,7 +24,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
     context.render_cluster(move |context| render(context, &charts, events)).await
 }
 
-fn render(context: &PageContext, charts: &Markup, events: Markup) -> PageResult {
+fn render(context: &PageContext, charts: &Html, events: Html) -> PageResult {
     let summary = context.summary()?;
     let worst = nodes::table(nodes::rows(summary).into_iter().take(5)).render(context, "");
     Ok(html! {
@@ -38,7 +38,7 @@ fn render(context: &PageContext, charts: &Markup, events: Markup) -> PageResult 
     })
 }
 
-fn totals(summary: &Summary) -> Markup {
+fn totals(summary: &Summary) -> Html {
     let all = &summary.facts.shards;
     let answering = || summary.members().filter_map(|listing| listing.status.as_ref());
     let shards_that_are = |health: &str, tone: Tone| {

@@ -1,6 +1,6 @@
 //! The console's REST API page, which renders the OpenAPI document as HTML.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 use super::context::PageContext;
@@ -23,7 +23,7 @@ fn entries<'v>(value: &'v Value, pointer: &str) -> impl Iterator<Item = (&'v Str
     at(value, pointer).as_object().into_iter().flatten()
 }
 
-pub(super) fn page(context: &PageContext) -> Markup {
+pub(super) fn page(context: &PageContext) -> Html {
     let all = || {
         entries(&DOCUMENT, "/paths")
             .flat_map(|(path, item)| entries(item, "").map(move |(method, one)| (method, path, one)))
@@ -46,7 +46,7 @@ pub(super) fn page(context: &PageContext) -> Markup {
     }
 }
 
-fn operation(method: &str, path: &str, one: &Value) -> Markup {
+fn operation(method: &str, path: &str, one: &Value) -> Html {
     html! { details {
         summary { b { (method.to_uppercase()) } code { (path) } span.dim { (text(one, "/summary")) } }
         div.padded {
@@ -81,7 +81,7 @@ fn kind(schema: &Value) -> String {
     }
 }
 
-fn fields(schema: &Value) -> Markup {
+fn fields(schema: &Value) -> Html {
     let schema = resolved(schema.get("items").unwrap_or(schema));
     html! { @if schema.get("properties").is_some() {
         ul.fields { @for (name, field) in entries(schema, "/properties") { li {

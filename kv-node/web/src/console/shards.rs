@@ -7,7 +7,7 @@ use kv_proto::pb::admin::v1::{Action, ActionState, Replica, ReplicaRole, Shard, 
 use kv_view::actions::{kind_name, state_name};
 use kv_view::human;
 use kv_view::shards::{self, ShardState, ShardView, lag_of, leader_of, range, role, worst_lag};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageResult;
 use super::context::PageContext;
@@ -36,7 +36,7 @@ pub(super) fn condition(listing: &ShardListing, summary: &Summary) -> (Tone, &'s
 }
 
 /// Renders a shard's condition as a badge.
-pub(super) fn badge(listing: &ShardListing, summary: &Summary) -> Markup {
+pub(super) fn badge(listing: &ShardListing, summary: &Summary) -> Html {
     let (tone, word) = condition(listing, summary);
     state(tone, word)
 }
@@ -61,7 +61,7 @@ pub(super) fn health(listing: &ShardListing, summary: &Summary) -> &'static str 
     }
 }
 
-fn buttons(context: &PageContext, shard: &Shard) -> Markup {
+fn buttons(context: &PageContext, shard: &Shard) -> Html {
     let is_etcd = context.summary().is_ok_and(|summary| {
         summary.facts.keyspaces.iter().any(|one| one.keyspace_id == shard.keyspace_id && one.etcd.is_some())
     });
@@ -73,7 +73,7 @@ fn buttons(context: &PageContext, shard: &Shard) -> Markup {
     }
 }
 
-fn replicas(listing: &ShardListing, shard: &Shard) -> Markup {
+fn replicas(listing: &ShardListing, shard: &Shard) -> Html {
     let mut replicas: Vec<_> = shard.replicas.iter().map(|replica| (replica.node_id, role(listing, replica))).collect();
     replicas.sort_unstable();
     html! { @for (node, role) in replicas { a.square.(role) href={ "nodes?node=" (node) } title=(role) { (node) } } }
@@ -114,7 +114,7 @@ pub(super) fn page(context: &PageContext) -> PageResult {
     })
 }
 
-fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, context: &PageContext) -> Markup {
+fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, context: &PageContext) -> Html {
     let view = ShardView::of(listing, &summary.kinds);
     let about = facts(&[
         ("State", badge(listing, summary)),
@@ -144,7 +144,7 @@ fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, context: &PageC
     }
 }
 
-fn actions(mut actions: Vec<&Action>, context: &PageContext) -> Markup {
+fn actions(mut actions: Vec<&Action>, context: &PageContext) -> Html {
     let runs = |action: &Action| action.state() == ActionState::Running;
     actions.sort_by_key(|action| std::cmp::Reverse((runs(action), action.action_id)));
     let tone = |action: &Action| match action.state() {

@@ -1,7 +1,7 @@
 //! The console's table component, with server-side sorting and pagination.
 
 use kv_view::human::grouped;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use super::context::PageContext;
 use super::parts::empty;
@@ -11,7 +11,7 @@ type Cell<'a, T, R> = Box<dyn Fn(&T) -> R + 'a>;
 struct Column<'a, T> {
     name: &'static str,
     class: Option<&'static str>,
-    cell: Cell<'a, T, Markup>,
+    cell: Cell<'a, T, Html>,
     order: Option<Cell<'a, T, u64>>,
 }
 
@@ -32,31 +32,31 @@ impl<'a, T> Table<'a, T> {
         Self { rows_max, ..self }
     }
 
-    fn column<R: Render>(
+    fn column<R: ToHtml>(
         mut self,
         name: &'static str,
         class: Option<&'static str>,
         cell: impl Fn(&T) -> R + 'a,
     ) -> Self {
-        self.columns.push(Column { name, class, cell: Box::new(move |row| cell(row).render()), order: None });
+        self.columns.push(Column { name, class, cell: Box::new(move |row| cell(row).to_html()), order: None });
         self
     }
 
-    pub(super) fn text<R: Render>(self, name: &'static str, cell: impl Fn(&T) -> R + 'a) -> Self {
+    pub(super) fn text<R: ToHtml>(self, name: &'static str, cell: impl Fn(&T) -> R + 'a) -> Self {
         self.column(name, None, cell)
     }
 
     /// Adds a column whose text may wrap.
-    pub(super) fn prose<R: Render>(self, name: &'static str, cell: impl Fn(&T) -> R + 'a) -> Self {
+    pub(super) fn prose<R: ToHtml>(self, name: &'static str, cell: impl Fn(&T) -> R + 'a) -> Self {
         self.column(name, Some("prose"), cell)
     }
 
-    pub(super) fn right<R: Render>(self, name: &'static str, cell: impl Fn(&T) -> R + 'a) -> Self {
+    pub(super) fn right<R: ToHtml>(self, name: &'static str, cell: impl Fn(&T) -> R + 'a) -> Self {
         self.column(name, Some("n"), cell)
     }
 
     /// Adds a sortable numeric column.
-    pub(super) fn number<R: Render + 'a>(
+    pub(super) fn number<R: ToHtml + 'a>(
         self,
         name: &'static str,
         show: fn(u64) -> R,
@@ -69,12 +69,12 @@ impl<'a, T> Table<'a, T> {
         table
     }
 
-    pub(super) fn buttons(self, may: bool, cell: impl Fn(&T) -> Markup + 'a) -> Self {
+    pub(super) fn buttons(self, may: bool, cell: impl Fn(&T) -> Html + 'a) -> Self {
         if may { self.column("Actions", Some("act"), cell) } else { self }
     }
 
     /// Renders the table, or the message `none` if it has no rows.
-    pub(super) fn render(mut self, context: &PageContext, none: &str) -> Markup {
+    pub(super) fn render(mut self, context: &PageContext, none: &str) -> Html {
         let Some(last) = self.rows.len().checked_sub(1) else { return empty(none) };
         let by = format!("{}_by", self.name);
         let at = format!("{}_page", self.name);

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use kv_proto::pb::admin::v1::GetActivityRequest;
 use kv_view::activity::{ActivityView, NodeActivityView, PointView};
 use kv_view::human;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageResult;
 use super::chart::{self, Line};
@@ -33,7 +33,7 @@ pub(super) enum ChartScope {
 }
 
 /// Renders the card of requests, with `controls` in its header.
-pub(super) async fn charts(context: &PageContext, scope: ChartScope, controls: Markup) -> PageResult {
+pub(super) async fn charts(context: &PageContext, scope: ChartScope, controls: Html) -> PageResult {
     Ok(requests(context, &activity(context).await?, scope, controls))
 }
 
@@ -56,7 +56,7 @@ async fn activity(context: &PageContext) -> Result<ActivityView, Problem> {
     Ok(activity)
 }
 
-fn requests(context: &PageContext, activity: &ActivityView, scope: ChartScope, controls: Markup) -> Markup {
+fn requests(context: &PageContext, activity: &ActivityView, scope: ChartScope, controls: Html) -> Html {
     let content = match scope {
         ChartScope::Cluster => totals(activity, &activity.points, "slowest node"),
         ChartScope::EachNode => by_node(activity),
@@ -84,7 +84,7 @@ fn line(name: &str, points: &[PointView], measure: Measure, divisor: u32) -> Lin
     Line { name: name.to_owned(), values: points.iter().map(value).collect() }
 }
 
-fn totals(activity: &ActivityView, points: &[PointView], latency_name: &str) -> Markup {
+fn totals(activity: &ActivityView, points: &[PointView], latency_name: &str) -> Html {
     let rate = |name: &str, measure: Measure| line(name, points, measure, activity.step_seconds);
     render(
         activity,
@@ -102,7 +102,7 @@ fn highest(mut nodes: Vec<&NodeActivityView>, measure: Measure) -> Vec<&NodeActi
     nodes
 }
 
-fn resources(activity: &ActivityView, only: Option<u64>) -> Markup {
+fn resources(activity: &ActivityView, only: Option<u64>) -> Html {
     let draw = |title: &str, measure: Measure, divisor: u32, show: fn(f64) -> String| {
         let nodes = activity.nodes.iter().filter(|node| only.is_none_or(|id| id == node.node)).collect();
         // A step without a sample has no resident memory.
@@ -138,7 +138,7 @@ fn size_unit(highest_bytes: u64) -> (u32, fn(f64) -> String) {
 }
 
 /// Charts the memory account's limit and its classes with the highest peaks, for one node or for the highest of any node.
-fn memory_by_class(activity: &ActivityView, only: Option<u64>) -> Markup {
+fn memory_by_class(activity: &ActivityView, only: Option<u64>) -> Html {
     let (title, points) = match only {
         None => ("Memory by class, highest node", activity.points.as_slice()),
         Some(id) => {
@@ -168,7 +168,7 @@ fn memory_by_class(activity: &ActivityView, only: Option<u64>) -> Markup {
     chart::lines(title, activity, &names.into_iter().map(line).chain([limit]).collect::<Vec<_>>(), show)
 }
 
-fn by_node(activity: &ActivityView) -> Markup {
+fn by_node(activity: &ActivityView) -> Html {
     let lines = |measure: Measure, divisor: u32| -> Vec<Line> {
         let nodes = highest(activity.nodes.iter().collect(), measure);
         nodes.iter().map(|node| line(&format!("node {}", node.node), &node.points, measure, divisor)).collect()
@@ -184,7 +184,7 @@ fn by_node(activity: &ActivityView) -> Markup {
     }
 }
 
-fn render(activity: &ActivityView, requests: &[Line], latency_ms: &[Line], failures: &[Line]) -> Markup {
+fn render(activity: &ActivityView, requests: &[Line], latency_ms: &[Line], failures: &[Line]) -> Html {
     html! { div.charts {
         (chart::lines("Requests per second", activity, requests, human::rate))
         (chart::lines("Latency, 99th percentile", activity, latency_ms, |ms| human::micros(human::whole(ms * 1000.0))))

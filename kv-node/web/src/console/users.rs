@@ -3,7 +3,7 @@
 use kv_proto::pb::access::v1::{ListRolesRequest, ListTenantsRequest, ListUsersRequest, SecurityMode, Verb};
 use kv_view::access::{ApiKeyView, Names, QuotaView, TenantView, UserView, describe, rate_limit};
 use kv_view::human;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageResult;
 use super::context::PageContext;
@@ -17,11 +17,11 @@ const ADMIN: &str = "admin";
 const GRANT: &str = "read,write:orders:app/";
 const LIMIT_UNCHANGED: &str = "unchanged; 0 for no limit";
 
-fn buttons(noun: &str, name: &str) -> Markup {
+fn buttons(noun: &str, name: &str) -> Html {
     html! { (button("Edit", &format!("{noun}/edit"), name)) (button("Delete", &format!("{noun}/delete"), name)) }
 }
 
-fn quota(quota: &QuotaView, show: impl Fn(u64) -> String) -> Markup {
+fn quota(quota: &QuotaView, show: impl Fn(u64) -> String) -> Html {
     html! { (show(quota.used)) @if quota.limit > 0 { span.dim { " of " (show(quota.limit)) } } }
 }
 

@@ -167,8 +167,8 @@ async fn a_merge_in_pieces_carries_the_buffered_changes_over_once_the_feature_le
         }
         let merged = engine.follow(SHARD).unwrap();
         let read = |keys| changes_of(&merged, keys, Timestamp(0)).ok();
-        assert!(read(&moved.1) == Some(moved.0).filter(|_| level == MERGED_CHANGE_BUFFERS), "level {level}");
-        assert!(read(&own.1) == Some(own.0).filter(|_| is_target_watched), "level {level}");
+        assert!(read(&moved.1) == (level == MERGED_CHANGE_BUFFERS).then_some(moved.0), "level {level}");
+        assert!(read(&own.1) == is_target_watched.then_some(own.0), "level {level}");
     }
 }
 

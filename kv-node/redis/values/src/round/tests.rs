@@ -313,7 +313,7 @@ fn a_job_that_asks_for_all_memory_does_not_overflow_the_size_of_its_round() {
 fn a_job_that_panics_changes_nothing_and_spares_the_jobs_before_it() {
     let rows: Rc<dyn Rows> = Rc::new(Memory::default());
     let evaluate = |lines: &[&str]| {
-        let guard: Guard<'_> = &|job, run| Some(run()).filter(|_| job.commands[0].words[1] != "bug");
+        let guard: Guard<'_> = &|job, run| (job.commands[0].words[1] != "bug").then_some(run());
         let round = evaluate_guarded(&[job_batch(lines)], &rows, &Context::default(), guard).unwrap();
         let replies: Vec<_> = round.answers.into_iter().flatten().map(|answer| Some(answer?.reply)).collect();
         (replies, round.batch.edits)

@@ -308,7 +308,7 @@ fn bound(left: &[u8], right: &[u8]) -> Result<Separator> {
             BOUND_BYTES_MAX >> 10
         )));
     }
-    Ok(Separator::from_slice(right.get(..=same).unwrap_or(right)))
+    Ok(Separator::from(right.get(..=same).unwrap_or(right)))
 }
 
 /// Rebalances a changed child: removes it if empty, splits it if too large, or merges it with a sibling if both are

@@ -127,7 +127,6 @@ impl Caller {
     }
 
     /// Waits until the credentials end without a change of the catalog: they expire, or their signing key is withdrawn.
-    #[must_use]
     pub fn lapsed(&self, access: &Access, now_ms: fn() -> u64) -> BoxFuture<'static, ()> {
         let validity = match self {
             Self::Anonymous | Self::Rejected(_) | Self::Node | Self::Operator => None,

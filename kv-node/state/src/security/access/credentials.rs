@@ -6,8 +6,7 @@
 //!
 //! Not here: checking for expiry and revocation (`caller`).
 
-use argon2::Argon2;
-use argon2::password_hash::{PasswordHash, PasswordHasher as _, PasswordVerifier as _, SaltString};
+use argon2::{Argon2, PasswordHash, PasswordHasher as _, PasswordVerifier as _};
 use aws_lc_rs::{constant_time, digest, hmac, rand};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -255,8 +254,7 @@ impl NewApiKey {
 pub fn hash_password(password: &str) -> Option<String> {
     let mut salt = [0; 16];
     rand::fill(&mut salt).ok()?;
-    let salt = SaltString::encode_b64(&salt).ok()?;
-    Some(Argon2::default().hash_password(password.as_bytes(), &salt).ok()?.to_string())
+    Some(Argon2::default().hash_password_with_salt(password.as_bytes(), &salt).ok()?.to_string())
 }
 
 /// Returns whether `text` is an Argon2 password hash that a node can afford to verify.

@@ -9,7 +9,7 @@ use kv_proto::pb::v1::KeyValue;
 use kv_proto::redis_rows::{PagedHead, collection_type, database, user_key};
 use kv_view::human;
 use kv_view::text::{is_harmless_text, show};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::console::context::PageContext;
 use crate::console::table::Table;
@@ -77,7 +77,7 @@ impl<'a> RedisValue<'a> {
     }
 
     /// Renders the page of elements that the query parameter `from` selects, or the start of a string.
-    pub(super) async fn content(&self) -> Result<Markup, Problem> {
+    pub(super) async fn content(&self) -> Result<Html, Problem> {
         if self.kind == "string" {
             let bytes = strings(self.run("GETRANGE", &["0", &STRING_BYTES_SHOWN.to_string()]).await?).concat();
             let start = truncated(&bytes, STRING_BYTES_SHOWN);
@@ -190,7 +190,7 @@ fn stream_row(entry: Reply) -> Option<[Bytes; 2]> {
     Some([id.clone(), fields.join(&b' ').into()])
 }
 
-fn cell(bytes: &[u8]) -> Markup {
+fn cell(bytes: &[u8]) -> Html {
     let start = truncated(bytes, ELEMENT_BYTES_SHOWN);
     html! { code { (show(start)) } @if start.len() < bytes.len() { span.dim { "… " (human::size(bytes.len() as u64)) } } }
 }

@@ -295,7 +295,6 @@ impl Model {
         self.pool(0).scattered(position)
     }
 
-    #[expect(clippy::indexing_slicing, reason = "the index is reduced to its range")]
     fn pool(&self, number: u64) -> &DataSet {
         &self.pools[number as usize % self.pools.len()]
     }

@@ -139,7 +139,7 @@ fn key(mut number: u64) -> [u8; KEY_BYTES] {
 
 impl Client {
     async fn open(address: &str, replicas: usize, pool: Arc<[u8]>, seed: u64) -> Result<Self> {
-        let wait = Some((replicas.to_string(), i64::try_from(replicas)?)).filter(|_| replicas > 0);
+        let wait = (replicas > 0).then_some((replicas.to_string(), i64::try_from(replicas)?));
         Ok(Self { connection: Connection::open(address).await?, pool, random: SmallRng::seed_from_u64(seed), wait })
     }
 

@@ -23,7 +23,7 @@ use crate::io::file_format;
 use crate::io::values;
 
 /// The separators to try, most likely first.
-const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const SEPARATORS: [u8; 4] = *b",;\t|";
 
 /// Characters of a skipped title in a warning.
 const TITLE_CHARS_MAX: usize = 80;

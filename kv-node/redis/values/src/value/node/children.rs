@@ -18,7 +18,7 @@ use crate::value::codec::{Reader, RunCopier, part, put_bytes, put_number, skip_n
 use crate::value::pages::{PagePointer, Pages, RowSource, Writer};
 
 /// A separator key. Most are a few bytes of a hash or score.
-pub(in crate::value) type Separator = SmallVec<[u8; 16]>;
+pub(in crate::value) type Separator = SmallVec<u8, 16>;
 
 /// A decoded child.
 pub(in crate::value) struct Child {
@@ -56,7 +56,7 @@ impl Child {
 
     fn decode(mut encoded: &[u8]) -> Result<Self> {
         let mut decode = || {
-            let from = Separator::from_slice(take_bytes(&mut encoded)?);
+            let from = Separator::from(take_bytes(&mut encoded)?);
             let count = take_number(&mut encoded)?.min(COUNT_MAX);
             let stored = Some(PagePointer { page: take_number(&mut encoded)?, stamp: take_number(&mut encoded)? });
             Some(Self { from, count, stored, node: None, is_changed: false })
