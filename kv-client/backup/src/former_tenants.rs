@@ -1,4 +1,4 @@
-//! Chooses the tenants of the keyspaces that a restore creates, because a keyspace cannot join a tenant later.
+//! Chooses the tenants of the keyspaces that a restore creates, so that their quotas apply from the start.
 //!
 //! Only a backup with users records the tenant of an unencrypted keyspace. A restore without users returns only etcd
 //! keyspaces to their tenants.
