@@ -238,6 +238,8 @@ mod tcp {
                 };
                 Ok::<_, io::Error>(watch.wrap(stream))
             }
+            // With the future's own type in tonic's connector, rustc 1.100 runs out of memory.
+            .boxed()
         });
         endpoint.connect_with_connector(connector).await
     }
@@ -255,12 +257,12 @@ async fn connect(endpoint: &Endpoint, settings: Settings<'_>) -> Result<Channel,
     let watch = Watch::new(settings);
     let connector = tower::service_fn(move |uri: tonic::transport::Uri| {
         let watch = watch.clone();
-        async move {
+        futures::FutureExt::boxed(async move {
             let host = uri.host().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
             let port = uri.port_u16().ok_or(io::ErrorKind::InvalidInput)?;
             let stream = crate::simulated::connect(host, port).await?;
             Ok::<_, io::Error>(watch.wrap(stream))
-        }
+        })
     });
     endpoint.connect_with_connector(connector).await
 }
