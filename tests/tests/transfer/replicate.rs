@@ -2,6 +2,8 @@
 //! loses no acknowledged write and leaves only one cluster writable, also if it fails or is interrupted. A promotion
 //! keeps exactly the writes up to the timestamp that it reports.
 
+mod discovery;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -306,32 +308,6 @@ async fn a_promoted_standby_has_exactly_the_writes_up_to_its_reported_timestamp(
     standby.put("mine", "x").await?;
     sites.source.discard().await?;
     sites.target.finish().await
-}
-
-#[ignore = "long tier: waits 30 s for the replicator's next attempt"]
-#[tokio::test(flavor = "multi_thread")]
-async fn a_refused_keyspace_is_replicated_once_the_local_one_is_deleted_but_not_when_it_drains() -> Result<()> {
-    let sites = Sites::start(1).await?;
-    let standby = sites.target.client().await?;
-    for (cluster, name) in [(&sites.source, "orders"), (&sites.source, "users"), (&sites.target, "users")] {
-        kvctl::expect(&cluster.endpoints(), &["keyspace", "create", name], 0).await?;
-    }
-    standby.put("mine", "x").await?;
-    standby.keyspace("users").put("mine", "x").await?;
-    let running = sites.run(&[])?;
-    let is_following = async |name: &str| {
-        let status = sites.status().await?;
-        let mut keyspaces = status["keyspaces"].as_array().into_iter().flatten();
-        ensure!(keyspaces.any(|keyspace| keyspace["name"] == name && keyspace["state"] == "following"), "{status}");
-        Ok(())
-    };
-    wait::until("the other keyspace to be replicated", TIMEOUT, || is_following("orders")).await?;
-    standby.delete("mine").await?;
-    kvctl::expect(&sites.target.endpoints(), &["keyspace", "delete", "users", "--yes"], 0).await?;
-    wait::until("the deleted keyspace to be replicated", TIMEOUT, || is_following("users")).await?;
-    standby.put("mine", "y").await?;
-    kvctl::stop(running).await?;
-    tokio::try_join!(sites.source.finish(), sites.target.finish()).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
