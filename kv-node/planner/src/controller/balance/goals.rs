@@ -31,6 +31,10 @@ const DISK_FILL_FACTOR: f64 = 1.12;
 /// A move relieves its source only if the target stays below this fraction of the source's utilization.
 const RELIEF_FACTOR: f64 = 0.95;
 
+/// The target must also stay below the source by this fraction of the moved load, whose estimate has an error in
+/// proportion. Otherwise a shard that dominates its node would wander between similar nodes, instead of being split.
+const RELIEF_PER_COST: f64 = 0.15;
+
 /// Relative to a node's average replica: the load that is worth a move, and the load that any node can take.
 const SIGNIFICANT_COST: f64 = 0.25;
 const NEGLIGIBLE_COST: f64 = 0.05;
@@ -223,7 +227,9 @@ impl Model<'_> {
     }
 
     fn relieves(&self, resource: Resource, planned: &Move) -> bool {
-        self.target_after(resource, planned) <= self[planned.from].utilization(resource) * RELIEF_FACTOR
+        let source = self[planned.from].utilization(resource);
+        let moved = self[planned.to].fraction(resource, planned.cost.of(resource));
+        self.target_after(resource, planned) <= (source * RELIEF_FACTOR).min(source - moved * RELIEF_PER_COST)
     }
 
     /// Whether a move would undo the shard's last move for load too soon.

@@ -76,6 +76,18 @@ fn a_hot_shard_beside_idle_nodes_is_split_and_spread_within_3_minutes() {
 }
 
 #[test]
+fn a_hot_shard_is_split_instead_of_moved_whole_to_a_slightly_less_busy_node() {
+    let mut cluster = cluster(9, 1);
+    let shard = cluster.shard_ids()[0];
+    let leader = 0.8 * f64::from(CORES);
+    cluster.world.costs.loads.insert(shard, Load { leader, follower: 0.8 * leader, wave: 0 });
+    let voters = voter_nodes(&cluster.world.records.shards[&shard]);
+    cluster.world.costs.overheads.extend(voters.into_iter().map(|node| (node, 0.08 * leader)));
+    cluster.run_until(3 * MINUTE, |cluster| cluster.splits + cluster.replica_moves > 0);
+    assert_eq!((cluster.splits, cluster.replica_moves), (1, 0));
+}
+
+#[test]
 fn sixty_small_shards_return_to_their_zone_within_a_minute() {
     let mut cluster = cluster(9, 60);
     let zone = BTreeSet::from([3, 6, 9]);
