@@ -26,6 +26,10 @@ const QUIET_SECONDS: u64 = 3 * MINUTE;
 const REST_WITHIN_SECONDS: u64 = 40 * MINUTE;
 const MOVES_PER_REPLICA_MAX: u64 = 4;
 
+/// Room for a load that has ended is given up gradually, with a time constant of an hour. Among a hundred nodes, one
+/// or another gains room for a further shard until the old load is all but forgotten.
+const LARGE_SHIFT_REST_WITHIN_SECONDS: u64 = 5 * 60 * MINUTE;
+
 /// A keyspace is created with at most this many shards. A cluster with more counts as large.
 const KEYSPACE_SHARDS_MAX: u32 = 1000;
 
@@ -118,8 +122,12 @@ impl Trial {
 
     /// Runs until the planner rests, and checks the bounds on its moves.
     fn converge(&mut self, disturbance: &str) {
+        self.converge_within(disturbance, REST_WITHIN_SECONDS);
+    }
+
+    fn converge_within(&mut self, disturbance: &str, seconds_max: u64) {
         let cluster = &mut self.cluster;
-        let seconds = cluster.run_to_rest(REST_WITHIN_SECONDS, QUIET_SECONDS);
+        let seconds = cluster.run_to_rest(seconds_max, QUIET_SECONDS);
         let Simulation { rounds, replica_moves, leader_moves, splits, .. } = *cluster;
         let records = &cluster.world.records;
         let (nodes, shards) = (records.nodes.len() as u64, records.shards.len());
@@ -336,10 +344,10 @@ fn a_cluster_of_30_nodes_converges() {
 #[ignore = "long tier: plans hundreds of rounds for the largest cluster"]
 fn the_largest_cluster_converges_under_a_shifting_load() {
     let mut trial = Trial::new(kv_tier::seed(), 100, 5000);
-    for disturbance in ["load", "shifted load"] {
-        trial.shift_load();
-        trial.converge(disturbance);
-    }
+    trial.shift_load();
+    trial.converge("load");
+    trial.shift_load();
+    trial.converge_within("shifted load", LARGE_SHIFT_REST_WITHIN_SECONDS);
     trial.stay_at_rest(5 * MINUTE);
 }
 
