@@ -31,6 +31,8 @@ struct Measured {
     /// When the last recorded sync ended.
     ended: Option<Instant>,
     probe_interval: Option<Duration>,
+    /// Whether a probe is due early. Any sync clears it.
+    is_probe_requested: bool,
 }
 
 /// The measurements at one instant.
@@ -69,6 +71,10 @@ impl SyncTime {
     /// Sets how long after its last sync an idle log syncs again, to keep the measurements current. `None` means never.
     pub(crate) fn set_probe_interval(&self, interval: Option<Duration>) {
         self.0.lock().probe_interval = interval;
+    }
+
+    pub(crate) fn request_probe(&self) {
+        self.0.lock().is_probe_requested = true;
     }
 
     pub(super) fn is_probe_due(&self) -> bool {
@@ -120,11 +126,11 @@ impl Measured {
 
     fn is_probe_due(&self, now: Instant) -> bool {
         let Some(interval) = self.probe_interval else { return false };
-        self.ended.is_none_or(|ended| now.saturating_duration_since(ended) >= interval)
+        self.is_probe_requested || self.ended.is_none_or(|ended| now.saturating_duration_since(ended) >= interval)
     }
 
     fn finish(&mut self, now: Instant) {
-        self.ended = Some(now);
+        (self.ended, self.is_probe_requested) = (Some(now), false);
         self.last = self.in_progress(now);
         self.began = None;
         self.recent.rotate_left(1);
@@ -164,6 +170,10 @@ mod tests {
         assert!(!measured.is_probe_due(start + interval));
         measured.probe_interval = Some(interval);
         assert!(!measured.is_probe_due(start + interval / 2) && measured.is_probe_due(start + interval));
+        measured.finish(start + interval);
+        assert!(!measured.is_probe_due(start + interval));
+        measured.is_probe_requested = true;
+        assert!(measured.is_probe_due(start + interval));
         measured.finish(start + interval);
         assert!(!measured.is_probe_due(start + interval));
     }

@@ -168,6 +168,13 @@ impl Transport {
         by_node.iter().any(|(node, fitness)| *node == self.node() || fitness.is_one_way)
     }
 
+    /// Makes an idle log sync soon. For work that waits for the disk outside the log, whose syncs alone reveal a hung disk.
+    pub fn request_disk_probe(&self) {
+        if let Some(sync_time) = self.inner.sync_time.get() {
+            sync_time.request_probe();
+        }
+    }
+
     /// Subscribes to the changes of [`Transport::fitness`].
     #[must_use]
     pub fn watch_fitness(&self) -> watch::Receiver<FitnessByNode> {

@@ -201,6 +201,8 @@ impl Editor {
         for _ in 0..ATTEMPTS_MAX {
             let replica = self.host.replica(SYSTEM_SHARD).filter(|replica| replica.is_leader());
             let replica = replica.ok_or(EditError::NotLeader)?;
+            // A read that hangs would keep the edit from the log, and so hide the fault.
+            self.host.context().transport().request_disk_probe();
             let records = match store::read(&replica).await {
                 Ok(records) => records,
                 Err(StoreError::NotLeader(_)) => return Err(EditError::NotLeader),
