@@ -21,7 +21,9 @@ pub(super) async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut changes = transport.watch_fitness();
     loop {
         let fitness = transport.fitness(shared.node());
-        shared.current.set_disk_hung(fitness.cause == Some(UnfitCause::HungDisk));
+        let is_disk_hung = fitness.cause == Some(UnfitCause::HungDisk);
+        shared.current.set_disk_hung(is_disk_hung);
+        shared.audit.set_disk_hung(is_disk_hung);
         let check = check(fitness, &shared.config);
         shared.host.set_fitness(match &check {
             Check::Passed => None,

@@ -52,6 +52,7 @@ struct Shared {
     transfers: tokio::sync::Mutex<()>,
     /// When each trail of each peer was last recorded.
     noted: Mutex<BTreeMap<(u64, String), Instant>>,
+    is_disk_hung: tokio::sync::watch::Sender<bool>,
 }
 
 impl Shared {
@@ -71,11 +72,24 @@ impl Shared {
             inbox.waiters.push(done);
         }
         self.wake_writer();
-        written.await.unwrap_or(false)
+        let mut is_hung = self.is_disk_hung.subscribe();
+        tokio::select! {
+            biased;
+            written = written => written.unwrap_or(false),
+            // The events stay queued, and are written if the disk recovers.
+            () = async { drop(is_hung.wait_for(|is_hung| *is_hung).await) } => false,
+        }
     }
 }
 
 impl Audit {
+    /// Sets whether a durable write counts as failed at once, instead of holding its request as long as the disk hangs.
+    pub fn set_disk_hung(&self, is_hung: bool) {
+        if let Some(shared) = &self.0 {
+            shared.is_disk_hung.send_replace(is_hung);
+        }
+    }
+
     /// Opens the audit log in a node's data directory and continues its hash chains.
     ///
     /// # Errors
@@ -87,7 +101,14 @@ impl Audit {
         let (wakes, woken) = sync_channel(1);
         std::thread::Builder::new().name("audit".to_owned()).spawn(move || writer.run(&woken))?;
         let transfers = tokio::sync::Mutex::default();
-        Ok(Self(Some(Arc::new(Shared { inbox, wakes, logs, transfers, noted: Mutex::default() }))))
+        Ok(Self(Some(Arc::new(Shared {
+            inbox,
+            wakes,
+            logs,
+            transfers,
+            noted: Mutex::default(),
+            is_disk_hung: Default::default(),
+        }))))
     }
 
     /// Queues an event without waiting for the disk.

@@ -212,6 +212,8 @@ async fn a_node_whose_disk_hangs_forwards_the_requests_and_watches_of_all_ports(
     kvctl::expect(&follower, &["keyspace", "create", "later", "--shards=1"], 0).await?;
     let put = || kvctl::expect(&sick, &["-k", "later", "put", "key", "value"], 0);
     wait::until("the sick node to serve a new keyspace", HANG_TIMEOUT, put).await?;
+    // Its audit log does not hold up a change.
+    kvctl::expect(&sick, &["keyspace", "update", "later", "--retention=1m"], 0).await?;
     disk.disarm()?;
     let newest = Admin::to(&follower[0]).await?.node_status().await?.catalog_version;
     wait::until("the recovered node to save the catalog", HANG_TIMEOUT, || async {
