@@ -22,6 +22,8 @@ SCENARIOS = choose(CONCURRENT_SCENARIOS, len(RECORDED))
 # How often each change is made to each group of scenarios, and about how long that takes.
 TIMES = choose(1, 4)
 PACED_SECONDS = 4 * TIMES
+# Each election gives a lease five more seconds (ADR 0120), so this scenario's leases end only after the changes.
+AWAITS_EXPIRY = "timers"
 
 
 class PacedTranscript(Transcript):
@@ -71,5 +73,9 @@ class Comparison(unittest.TestCase):
             names = list(self.ports)[start : start + CONCURRENT_SCENARIOS]
             stores = {name: self.create_store(name) for name in names}
             with self.subTest(names), self.cluster.changing(*names, times=TIMES) as churn, ThreadPoolExecutor() as pool:
-                for running in [pool.submit(self.compare, name, stores[name], churn) for name in names]:
+                comparisons = [pool.submit(self.compare, name, stores[name], churn) for name in names]
+                if AWAITS_EXPIRY in names:
+                    churn.await_enough()
+                    churn.must_stop.set()
+                for running in comparisons:
                     running.result()
