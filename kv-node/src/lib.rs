@@ -13,8 +13,8 @@ pub mod run;
 #[cfg(not(feature = "sim"))]
 pub use kv_node_admin::backups;
 pub use kv_node_base::{atomic_file, config, data_path, identity, open_files, telemetry, time, version};
-pub use kv_node_serving::{redis, requests, serve, watch};
-pub use kv_node_state::{admission, connections, contention, disk_reads, errors, node, observe, router, security};
+pub use kv_node_serving::{contention, redis, requests, serve, watch};
+pub use kv_node_state::{admission, connections, disk_reads, errors, node, observe, router, security};
 
 /// The network listeners, and the order of the graceful shutdown.
 pub mod listen {

@@ -15,3 +15,4 @@ pub mod services;
 pub mod serve;
 pub mod watch;
 pub mod requests;
+pub mod contention;

@@ -37,11 +37,11 @@ mod tasks;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use crate::contention::redis_rounds::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN};
 use kv_memory::{Account, Owner};
 use kv_node_base::config::live::REDIS_VERSION;
 use kv_node_base::panics::supervise;
 use kv_node_base::refusals::{not_ready, refused};
-use kv_node_state::contention::redis_rounds::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN};
 use kv_node_state::node::NodeShared;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_raft::limits::Limit;

@@ -70,6 +70,7 @@ use self::queries::QueryOrigin;
 use self::redis_deadlines::RedisDeadlines;
 pub use self::txn::protocol;
 use self::txn::resolve::Coordinator;
+use crate::contention::Contention;
 use crate::requests::lease_access::LeaseCheck;
 use crate::requests::{self, Encoding, Keys, local, renewals};
 
@@ -78,6 +79,7 @@ use crate::requests::{self, Encoding, Keys, local, renewals};
 pub struct Server {
     shared: Arc<NodeShared>,
     metrics: Arc<EdgeMetrics>,
+    contention: Arc<Contention>,
     coordinator: Arc<Coordinator>,
     counters: Arc<CounterQueues>,
     redis_deadlines: Arc<RedisDeadlines>,
@@ -166,6 +168,7 @@ impl Server {
             redis_deadlines: Arc::new(RedisDeadlines::new(shared.config.memory_budget())),
             shared,
             metrics,
+            contention: Arc::default(),
             coordinator: Arc::new(Coordinator::new()),
             counters: Arc::default(),
             client_address: None,
@@ -184,6 +187,10 @@ impl Server {
     #[must_use]
     pub fn metrics(&self) -> &Arc<EdgeMetrics> {
         &self.metrics
+    }
+
+    pub(crate) fn contention(&self) -> &Contention {
+        &self.contention
     }
 
     pub(crate) fn redis_deadlines(&self) -> &RedisDeadlines {
@@ -416,7 +423,15 @@ impl Server {
 
     fn local<'h>(&'h self, target: &'h LocalTarget, deadline: Instant) -> local::Call<'h> {
         let LocalTarget { view, space, shard, replica } = target;
-        local::Call { shared: &self.shared, catalog: view, space: *space, shard, replica, deadline }
+        local::Call {
+            shared: &self.shared,
+            contention: &self.contention,
+            catalog: view,
+            space: *space,
+            shard,
+            replica,
+            deadline,
+        }
     }
 
     /// Routes and executes a request until it has a result, or no node is left to try and it can be held no longer.

@@ -12,7 +12,6 @@ pub mod cluster;
 pub mod unary;
 pub mod connections;
 pub mod admission;
-pub mod contention;
 pub mod disk_reads;
 pub mod work;
 pub mod timeouts;

@@ -28,6 +28,7 @@ use kv_raft::transaction::TransactionId;
 use tokio::time::{Instant, timeout_at};
 
 use super::key_value;
+use crate::contention::Contention;
 
 /// Retry delay while the node activates a new feature level from the catalog.
 const LEVEL_ACTIVATION_RETRY: Duration = Duration::from_millis(20);
@@ -36,6 +37,8 @@ const LEVEL_ACTIVATION_RETRY: Duration = Duration::from_millis(20);
 pub struct Call<'a> {
     /// The node.
     pub shared: &'a NodeShared,
+    /// The node's queues for conflicting transactions.
+    pub contention: &'a Contention,
     /// The catalog the request was routed by.
     pub catalog: &'a Arc<CatalogView>,
     /// The request's keyspace.
@@ -181,7 +184,7 @@ impl Call<'_> {
     /// Reserves a key for a retrying transaction. Does nothing if `owner` is 0.
     pub fn reserve(&self, key: &Bytes, owner: u64) {
         if owner != 0 {
-            self.shared.reservations.hold(key, owner);
+            self.contention.reservations.hold(key, owner);
         }
     }
 

@@ -195,7 +195,7 @@ async fn read_page(
     let among = rest.as_ref().map_or(ReadKeys::Keys(&[]), ReadKeys::Range);
     let owner = validate::header_of(&scan.header).reserve;
     if let Some(rest) = rest.as_ref().filter(|_| owner != 0) {
-        call.shared.reservations.hold_range(rest, owner);
+        call.contention.reservations.hold_range(rest, owner);
     }
     let mut priority = None;
     loop {

@@ -49,10 +49,10 @@ impl KindResponse for TakeTurnResponse {
 pub(super) async fn read(turn: &TakeTurnRequest, call: &Call<'_>) -> Result<TakeTurnResponse, ServiceError> {
     let owner = validate::header_of(&turn.header).reserve;
     if turn.keys.is_empty() {
-        call.shared.retry_queue.end(owner);
+        call.contention.retry_queue.end(owner);
     } else {
         let keys: Vec<Bytes> = turn.keys.iter().map(|key| call.space.encode(key)).collect();
-        if !call.shared.retry_queue.take(owner, keys, call.deadline).await {
+        if !call.contention.retry_queue.take(owner, keys, call.deadline).await {
             return Err(kv_node_state::errors::locked(call.shard.id()));
         }
     }

@@ -173,7 +173,7 @@ impl Server {
 
     /// Runs rounds until the shard's queue is empty.
     async fn run_counter_rounds(self, shard: ShardId) {
-        let reservations = &self.shared.reservations;
+        let reservations = &self.contention.reservations;
         let owner = rand::random();
         let mut reserved = BTreeSet::<Bytes>::new();
         let mut outdated = Vec::new();

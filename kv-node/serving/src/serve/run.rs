@@ -65,7 +65,7 @@ impl Server {
                         if encoding.leases != LeaseStatus::UNREAD {
                             // Another write has outdated the last read. New ones wait, or this write could starve.
                             let owner = *reservation.get_or_insert_with(rand::random);
-                            keys.as_slice().iter().for_each(|key| self.shared.reservations.hold(key, owner));
+                            keys.as_slice().iter().for_each(|key| self.contention.reservations.hold(key, owner));
                         }
                         encoding.leases = Box::pin(self.lease_status(&call, &leases)).await?;
                     }
@@ -73,7 +73,7 @@ impl Server {
                 }
                 answer => {
                     self.release_reservations(request, keys);
-                    reservation.into_iter().for_each(|owner| self.shared.reservations.release(keys.iter(), owner));
+                    reservation.into_iter().for_each(|owner| self.contention.reservations.release(keys.iter(), owner));
                     return answer;
                 }
             }

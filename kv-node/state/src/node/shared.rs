@@ -39,9 +39,6 @@ use crate::cluster::host::Host;
 use crate::cluster::locator::LeaderLocator;
 use crate::cluster::peers::Peers;
 use crate::connections::limits::ConnectionLimiter;
-use crate::contention::lock_queue::LockQueue;
-use crate::contention::reservations::Reservations;
-use crate::contention::retry_queue::RetryQueue;
 use crate::disk_reads::DiskReads;
 use crate::errors::cause;
 use crate::observe::activity::Activity;
@@ -101,12 +98,6 @@ pub struct NodeShared {
     pub connections: Gauge,
     /// The limits on connections, once the node serves clients.
     pub connection_limiter: OnceLock<Arc<ConnectionLimiter>>,
-    /// The queue of transactions that retry after a conflict.
-    pub retry_queue: RetryQueue,
-    /// Keys reserved for retrying transactions.
-    pub reservations: Reservations,
-    /// Transactions that wait for locks at shards led here.
-    pub lock_queue: LockQueue,
     /// Runs the reads that need the disk.
     pub disk_reads: Arc<DiskReads>,
     /// The client for RPCs to other nodes.

@@ -67,9 +67,6 @@ use crate::cluster::membership::members::Members;
 use crate::cluster::peers::Peers;
 use crate::connections::limits::NODE_AGENT;
 use crate::connections::port::Port;
-use crate::contention::lock_queue::LockQueue;
-use crate::contention::reservations::Reservations;
-use crate::contention::retry_queue::RetryQueue;
 use crate::disk_reads::DiskReads;
 use crate::observe::activity::Activity;
 use crate::observe::readiness::{Check, Readiness};
@@ -251,9 +248,6 @@ impl Node {
             connections,
             connection_limiter: std::sync::OnceLock::new(),
             administration,
-            retry_queue: RetryQueue::default(),
-            reservations: Reservations::default(),
-            lock_queue: LockQueue::default(),
             disk_reads,
             peers,
             editor,

@@ -17,11 +17,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::contention::redis_rounds::{AttemptPlan, JobDeadline, RetryStep, RoundFailure, RoundRetry, WriteMode};
 use futures::FutureExt as _;
 use kv_node_base::refusals::not_ready;
-use kv_node_state::contention::redis_rounds::{
-    AttemptPlan, JobDeadline, RetryStep, RoundFailure, RoundRetry, WriteMode,
-};
 use kv_node_state::errors::{deadline, internal, locked, overloaded};
 use kv_node_state::router::{NO_LEADER_RETRY, replaced};
 use kv_proto::errors::{Outcome, ServiceError};

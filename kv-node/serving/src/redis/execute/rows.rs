@@ -242,7 +242,7 @@ impl Rows for RowReader {
     fn get(&self, key: &Bytes) -> Result<Option<Row>> {
         if let Some((view, encoded)) = self.local_view(key) {
             if self.database.conflicts > 1 {
-                self.database.server.shared().reservations.hold(&encoded, self.database.owner);
+                self.database.server.contention().reservations.hold(&encoded, self.database.owner);
             }
             return self.read(view, key, &encoded);
         }

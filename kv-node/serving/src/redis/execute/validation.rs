@@ -11,10 +11,10 @@
 
 use std::time::Duration;
 
+use crate::contention::redis_rounds::RoundFailure;
 use bytes::Bytes;
 use futures::future::{self, try_join_all};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use kv_node_state::contention::redis_rounds::RoundFailure;
 use kv_node_state::errors::deadline;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::limits::BATCH_OPERATIONS_MAX;

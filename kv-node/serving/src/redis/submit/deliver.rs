@@ -11,10 +11,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::contention::redis_rounds::JobDeadline;
 use kv_node_catalog::ShardInfo;
 use kv_node_state::cluster::locator::LeaderSearch;
 use kv_node_state::cluster::peers::{STATUS_TIMEOUT, timed};
-use kv_node_state::contention::redis_rounds::JobDeadline;
 use kv_node_state::errors::{deadline, outcome_unknown};
 use kv_node_state::router::RoutePlan;
 use kv_proto::errors::{Outcome, ServiceError};

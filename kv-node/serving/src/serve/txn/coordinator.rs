@@ -13,8 +13,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::contention::coordinator_queue::{Contended, CoordinatorTicket, Priority};
 use futures::future::join_all;
-use kv_node_state::contention::coordinator_queue::{Contended, CoordinatorTicket, Priority};
 use kv_node_state::errors::{cause, deadline as late, internal, no_time, range_changed, yielded};
 use kv_node_state::router::Space;
 use kv_proto::errors::{Outcome, ServiceError};

@@ -9,9 +9,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::contention::coordinator_queue::CoordinatorQueue;
 use kv_client::latest::Lane;
 use kv_node_base::log;
-use kv_node_state::contention::coordinator_queue::CoordinatorQueue;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::pb::v1::{ParticipateRequest, TransactionStep};

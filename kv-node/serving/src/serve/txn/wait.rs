@@ -16,12 +16,12 @@
 use std::time::Duration;
 use std::{iter, mem};
 
-use bytes::Bytes;
-use kv_node_state::contention::lock_queue::{LockTicket, ReadSet, TransactionAge};
-use kv_node_state::contention::lock_wait::{
+use crate::contention::lock_queue::{LockTicket, ReadSet, TransactionAge};
+use crate::contention::lock_wait::{
     Claim, Holders, LockWait, Observation, OlderWaiter, STALL_TIMEOUT, Step, WaitingWrite, Wakeup, WriteKind,
 };
-use kv_node_state::contention::reservations::RESERVATION_TTL;
+use crate::contention::reservations::RESERVATION_TTL;
+use bytes::Bytes;
 use kv_node_state::errors;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
@@ -84,7 +84,7 @@ impl Server {
         waiter: &mut Waiter<'q>,
     ) -> Result<(), ServiceError> {
         let is_retry = mem::replace(&mut waiter.is_retry, true);
-        if !is_retry && !self.shared.reservations.is_empty() {
+        if !is_retry && !self.contention.reservations.is_empty() {
             Box::pin(self.await_reservations(request, keys, deadline)).await;
         }
         waiter.ticket.iter().for_each(|ticket| ticket.set_proposed(false));
@@ -118,7 +118,7 @@ impl Server {
     /// shard, or else a write that conflicts with the request.
     fn older(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> Option<(TransactionAge, Duration)> {
         let own = age(request).filter(|_| !is_snapshot(request))?;
-        let queue = &self.shared.lock_queue;
+        let queue = &self.contention.lock_queue;
         if let Some(snapshot @ (began, _)) = queue.older(own, iter::once(whole_shard(target.shard.id()).as_slice())) {
             return Some((snapshot, self.snapshot_grace(self.time_since(Timestamp(began)))));
         }
@@ -128,7 +128,7 @@ impl Server {
 
     /// Returns whether another transaction has reserved one of the write's keys.
     fn is_reserved(&self, request: &Request, keys: &Keys) -> bool {
-        let reservations = &self.shared.reservations;
+        let reservations = &self.contention.reservations;
         !reservations.is_empty() && reservations.conflicts(keys.iter(), requests::header(request).reserve)
     }
 
@@ -137,7 +137,7 @@ impl Server {
         let by = deadline.min(Instant::now() + RESERVATION_WAIT_MAX);
         loop {
             // Subscribe before checking, so that no release is missed.
-            let released = self.shared.reservations.released();
+            let released = self.contention.reservations.released();
             if !self.is_reserved(request, keys) || Instant::now() >= by {
                 return;
             }
@@ -149,7 +149,7 @@ impl Server {
     pub(in crate::serve) fn release_reservations(&self, request: &Request, keys: &Keys) {
         let owner = requests::header(request).reserve;
         if owner != 0 {
-            self.shared.reservations.release(keys.iter(), owner);
+            self.contention.reservations.release(keys.iter(), owner);
         }
     }
 
@@ -171,7 +171,7 @@ impl Server {
         let mut wakeup = Wakeup::Arrived;
         loop {
             // Subscribe before observing, so that no departure from the queue is missed.
-            let departure = self.shared.lock_queue.left();
+            let departure = self.contention.lock_queue.left();
             let holders = holders(target, request, keys)?;
             let step = wait.decide(wakeup, &self.observe_locks(target, request, keys, &holders, waiter));
             self.update_ticket(target, request, keys, wait.claim(), waiter);
@@ -283,7 +283,7 @@ impl Server {
             let shard = whole_shard(target.shard.id());
             let wanted = changed_keys(request, keys).iter().map(AsRef::as_ref);
             let wanted = wanted.chain(is_snapshot(request).then_some(shard.as_slice()));
-            *ticket = age.map(|age| self.shared.lock_queue.enter(age, wanted));
+            *ticket = age.map(|age| self.contention.lock_queue.enter(age, wanted));
         }
         if let (Claim::ChangesAndConditions, Some(ticket)) = (claim, ticket) {
             ticket.claim_reads(|| read_set(request, keys));

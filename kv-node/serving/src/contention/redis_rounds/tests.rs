@@ -11,7 +11,7 @@ use kv_node_base::refusals::refused;
 use kv_proto::ids::ShardId;
 
 use super::*;
-use crate::errors::outcome_unknown;
+use kv_node_state::errors::outcome_unknown;
 
 struct Runner {
     start: Instant,
