@@ -49,7 +49,7 @@ use tokio_util::task::TaskTracker;
 use self::members::MemberDirectory;
 use crate::requests::etcd::scope;
 use crate::requests::local::check_level;
-use crate::serve::Server;
+use crate::serve::{Requester, Server};
 
 /// The least time between two checks of a stream's access, however often the catalog changes.
 const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -315,10 +315,11 @@ impl EtcdCaller {
 impl kv_etcd::node::Caller for EtcdCaller {
     async fn call(&self, call: Call, session: Option<Session>, timeout: Duration) -> Result<Reply, ServiceError> {
         self.check_keyspace()?;
-        let server = self.keyspace.server.for_client(Some(self.address));
+        let server = &self.keyspace.server;
         // The call gets an event of its own.
         self.newly_audited(&server.shared().view.load());
-        server.etcd_call(&self.caller, &self.keyspace.name, call, session, timeout).await
+        let requester = Requester::of_etcd(self.caller.clone(), self.address);
+        server.etcd_call(&requester, &self.keyspace.name, call, session, timeout).await
     }
 
     fn check(&self, verb: Verb, keys: Option<Selection<'_>>, audit_as: Option<&str>) -> Result<(), ServiceError> {

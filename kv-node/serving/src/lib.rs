@@ -12,7 +12,7 @@ pub mod listen;
 mod etcd;
 pub mod redis;
 pub mod services;
-pub mod serve;
 pub mod watch;
+pub mod serve;
 pub mod requests;
 pub mod contention;

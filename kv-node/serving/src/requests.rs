@@ -37,6 +37,8 @@ pub mod lease_use;
 pub mod local;
 pub mod max_age;
 pub mod observations;
+mod origin;
+mod properties;
 pub mod parts;
 pub mod pins;
 pub mod validate;
@@ -56,7 +58,7 @@ use kv_node_state::security::access::denial::AccessError;
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, ShardId};
-use kv_proto::levels::{FIRST, LEASE_OWNERS};
+use kv_proto::levels::FIRST;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
@@ -64,10 +66,13 @@ use kv_proto::pb::v1::{Consistency, EtcdResponse, Expiry as WireExpiry, ReadOpti
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
 use kv_raft::command::{Condition, Operation, Reply, Versioned};
+use kv_raft::replica::{ProposeResult, ResultSlot};
 use kv_raft::transaction::Prepared;
 
 pub use self::commands::{Encoding, command};
+pub use self::origin::Origin;
 pub use self::page_patches::PageEncoding;
+pub use self::properties::Properties;
 pub use self::writes::{heads_range, no_other_heads, range_of};
 use crate::requests::convert::{
     condition, condition_bytes, entry_bytes, expiry, key_value, level_of, level_of_condition, put,
@@ -123,16 +128,6 @@ trait Kind {
     fn level(&self) -> u32 {
         FIRST
     }
-
-    /// Returns false for a write that even a full disk must accept.
-    fn needs_disk_space(&self) -> bool {
-        true
-    }
-
-    /// Returns how long a write may wait to share a log entry with other writes (group commit).
-    fn batch_delay(&self) -> Duration {
-        Duration::ZERO
-    }
 }
 
 /// Callback that authorizes one key access of a request.
@@ -156,6 +151,29 @@ trait Write {
     /// Returns whether a read-only node refuses the write. Unlike a quota, this also applies to a node's own writes.
     fn stores_values(&self, keyspace: &str) -> bool {
         self.adds_data(keyspace)
+    }
+
+    /// Returns false for a write that even a full disk must accept.
+    fn needs_disk_space(&self) -> bool {
+        true
+    }
+
+    /// Returns how long a write may wait to share a log entry with other writes (group commit).
+    fn batch_delay(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Makes the checks of this kind that need the leader's state.
+    fn check_at_leader(&self, _call: &Call<'_>) -> Result<(), ServiceError> {
+        Ok(())
+    }
+
+    /// Runs once the write is queued for the log.
+    fn after_proposal(&self, _call: &Call<'_>) {}
+
+    /// Corrects or refuses a response that depends on more of the replica's state than the reply shows.
+    fn confirm_response(&self, _call: &Call<'_>, _response: &mut Response) -> Result<(), ServiceError> {
+        Ok(())
     }
 
     /// Returns the conditions and operations of the write's Raft command.
@@ -371,13 +389,6 @@ pub fn is_write(request: &Request) -> bool {
     kind(request).write().is_some()
 }
 
-/// Returns whether the request introduces changes to keys. Snapshots and the resolution of prepared transactions do
-/// not, so even a read-only keyspace accepts them.
-#[must_use]
-pub fn changes_keys(request: &Request) -> bool {
-    kind(request).write().is_some_and(Write::changes_keys)
-}
-
 /// Returns whether a request is subject to the storage quota of `keyspace`.
 #[must_use]
 pub fn adds_data(request: &Request, keyspace: &str) -> bool {
@@ -410,23 +421,42 @@ fn key_writes(request: &Request) -> impl Iterator<Item = KeyWrite<'_>> {
     kind(request).write().map(Write::key_writes).unwrap_or_default().all()
 }
 
-/// Returns the minimum feature level at which the request may be served.
-#[must_use]
-pub fn level(request: &Request) -> u32 {
-    let own = kind(request).level();
-    if header(request).lease_caller.is_some() { own.max(LEASE_OWNERS) } else { own }
+/// Makes the last checks before a write enters the Raft log.
+pub fn check_write(call: &Call<'_>, request: &Request) -> Result<(), ServiceError> {
+    let write = kind(request).write().ok_or_else(kind_mismatch)?;
+    if write.needs_disk_space() {
+        reserve::check_disk_space(call, request)?;
+    }
+    if call.space.is_etcd {
+        etcd::refuse_ttls(request)?;
+    }
+    call.check_level(call.properties.level)?;
+    write.check_at_leader(call)?;
+    call.check_link(request)
 }
 
-/// Returns false for a write that even a full disk must accept.
-#[must_use]
-pub fn needs_disk_space(request: &Request) -> bool {
-    kind(request).needs_disk_space()
+/// Proposes a write, whose result arrives in `slot`.
+pub fn propose(
+    call: &Call<'_>,
+    request: &Request,
+    keys: &Keys,
+    encoding: Encoding,
+    slot: ResultSlot<'_>,
+) -> Result<(), ServiceError> {
+    check_write(call, request)?;
+    call.follow(header(request));
+    let write = kind(request).write().ok_or_else(kind_mismatch)?;
+    call.propose(command(call, request, keys, encoding)?, slot, write.batch_delay())?;
+    write.after_proposal(call);
+    Ok(())
 }
 
-/// Returns how long a write may wait to share a log entry with other writes (group commit).
-#[must_use]
-pub fn batch_delay(request: &Request) -> Duration {
-    kind(request).batch_delay()
+/// Converts the result of a proposal into the response to its write.
+pub fn proposal_response(call: &Call<'_>, request: &Request, result: ProposeResult) -> Result<Response, ServiceError> {
+    let (header, reply) = call.reply(result)?;
+    let mut response = response(request, header, reply, &call.shared.clock)?;
+    kind(request).write().ok_or_else(kind_mismatch)?.confirm_response(call, &mut response)?;
+    Ok(response)
 }
 
 /// Returns which replicas may serve the request.

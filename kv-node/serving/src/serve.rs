@@ -25,16 +25,15 @@ mod leases;
 mod memory;
 mod pacing;
 mod policy;
-mod proposal;
 mod queries;
 mod record;
 mod redis_deadlines;
 mod release_snapshot;
+mod requester;
 mod routes;
 mod standby_leases;
 mod txn;
 
-use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +48,6 @@ use kv_node_state::errors;
 use kv_node_state::node::NodeShared;
 use kv_node_state::observe::metrics::EdgeMetrics;
 use kv_node_state::router::{RoutePlan, Space};
-use kv_node_state::security::access::caller::Caller;
 use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Explained, Outcome, ServiceError};
@@ -65,14 +63,14 @@ use tokio::time::Instant;
 use self::counters::CounterQueues;
 use self::forward::{ForwardFailure, RemoteTarget};
 pub use self::policy::RequestUsage;
-use self::proposal::{check_write, propose, response};
-use self::queries::QueryOrigin;
+use self::queries::Sender;
 use self::redis_deadlines::RedisDeadlines;
+pub use self::requester::Requester;
 pub use self::txn::protocol;
 use self::txn::resolve::Coordinator;
 use crate::contention::Contention;
 use crate::requests::lease_access::LeaseCheck;
-use crate::requests::{self, Encoding, Keys, local, renewals};
+use crate::requests::{self, Encoding, Keys, Origin, Properties, local, proposal_response, propose, renewals};
 
 /// Serves a node's key-value requests. Cheap to clone.
 #[derive(Clone)]
@@ -83,21 +81,16 @@ pub struct Server {
     coordinator: Arc<Coordinator>,
     counters: Arc<CounterQueues>,
     redis_deadlines: Arc<RedisDeadlines>,
-    /// The client that this handle serves, for the query statistics and the audit log.
-    client_address: Option<IpAddr>,
-    /// The connection that reads the responses, or `None` if the caller charges them to the memory account itself.
-    reader: Option<u32>,
-    /// Whether this handle serves the repetition of a REST read, which the rate limits have already counted.
-    is_repeated_read: bool,
 }
 
-/// The local replica that serves a request, with the routing state that selected it.
+/// The local replica that serves a request, with the routing state that selected it and the request's properties.
 #[derive(Clone)]
 struct LocalTarget {
     view: Arc<CatalogView>,
     space: Space,
     shard: Arc<ShardInfo>,
     replica: Arc<Replica>,
+    properties: Properties,
 }
 
 /// Where a call goes next.
@@ -135,8 +128,15 @@ struct Admission {
     lease_check: Option<Box<LeaseCheck>>,
     /// Whether the response shows that a client's leases exist.
     uses_leases: bool,
-    origin: QueryOrigin,
+    sender: Sender,
+    properties: Properties,
     deadline: Instant,
+}
+
+/// The state of one execution of a request, across the nodes that it tries.
+struct Execution {
+    search: LeaderSearch,
+    properties: Properties,
 }
 
 /// A request's result. A response comes with the resources to hold until it is sent.
@@ -171,9 +171,6 @@ impl Server {
             contention: Arc::default(),
             coordinator: Arc::new(Coordinator::new()),
             counters: Arc::default(),
-            client_address: None,
-            reader: None,
-            is_repeated_read: false,
         }
     }
 
@@ -198,9 +195,9 @@ impl Server {
     }
 
     /// Serves one call.
-    pub async fn call(&self, caller: &Caller, request: Request, grpc: GrpcTimeout) -> Served {
+    pub async fn call(&self, requester: &Requester, request: Request, grpc: GrpcTimeout) -> Served {
         let answers = ProposeResults::default();
-        let next = match self.begin(caller, Box::new(request), grpc, answers.slot(0)) {
+        let next = match self.begin(requester, Box::new(request), grpc, answers.slot(0)) {
             ControlFlow::Continue(PendingCall::Proposed(write)) => self.answered(write, answers.only().await),
             ControlFlow::Continue(PendingCall::Runs(running)) => ControlFlow::Continue(running),
             ControlFlow::Break(served) => ControlFlow::Break(served),
@@ -215,34 +212,33 @@ impl Server {
     /// result arrives in `slot`.
     pub fn begin(
         &self,
-        caller: &Caller,
+        requester: &Requester,
         mut request: Box<Request>,
         grpc: GrpcTimeout,
         slot: ResultSlot<'_>,
     ) -> ControlFlow<Served, PendingCall<Write, RequestFuture<'_>>> {
         let arrived = Instant::now();
-        let call = match self.admit(caller, &mut request, grpc, arrived) {
+        let call = match self.admit(requester, &mut request, grpc, arrived) {
             Ok(admission) => AdmittedRequest { request, arrived, held_until: None, admission },
             Err(error) => {
-                return self.refuse_or_wait(caller, request, grpc, arrived, error).map_continue(PendingCall::Runs);
+                return self.refuse_or_wait(requester, request, grpc, arrived, error).map_continue(PendingCall::Runs);
             }
         };
         panic_failpoint!("request.admitted", call.request);
         if call.admission.space.is_etcd && self.must_end_leases(&call.request) {
             return ControlFlow::Continue(PendingCall::Runs(self.end_leases_first(call)));
         }
-        if !requests::is_write(&call.request)
-            || call.admission.lease_check.as_deref().is_some_and(LeaseCheck::reads_leases)
-        {
+        let properties = call.admission.properties;
+        if !properties.is_write || call.admission.lease_check.as_deref().is_some_and(LeaseCheck::reads_leases) {
             return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new())));
         }
-        let (target, keys) = match self.step(&call.request, &call.admission.space, &[], true) {
+        let (target, keys) = match self.step(&call.request, properties, &call.admission.space, &[], true) {
             Ok(RouteStep::Local(target, keys)) if !self.is_blocked(&target, &call.request, &keys) => (target, keys),
             Ok(_) => return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new()))),
             Err(error) => return ControlFlow::Break(self.failed(&call, error)),
         };
         renewals::hold(&self.local(&target, call.admission.deadline), &call.request, &keys);
-        if requests::counters::has_adds(&call.request) {
+        if properties.has_adds {
             return ControlFlow::Continue(PendingCall::Runs(self.add_locally(call, target, keys)));
         }
         match propose(&self.local(&target, call.admission.deadline), &call.request, &keys, Encoding::FIRST, slot) {
@@ -257,7 +253,7 @@ impl Server {
         Write { call, target }: Write,
         answer: ProposeResult,
     ) -> ControlFlow<Served, RequestFuture<'_>> {
-        let result = response(&self.local(&target, call.admission.deadline), &call.request, answer);
+        let result = proposal_response(&self.local(&target, call.admission.deadline), &call.request, answer);
         self.complete(call, result)
     }
 
@@ -306,10 +302,10 @@ impl Server {
     /// Completes a request with an error, adding the cause that this node can see.
     fn failed(&self, call: &AdmittedRequest, error: ServiceError) -> Served {
         if let (Some(check), ServiceError::PermissionDenied { .. }) = (&call.admission.lease_check, &error) {
-            self.audit_user_refusal(&check.principal, &call.request, error.clone());
+            self.audit_user_refusal(&check.principal, call.admission.sender.address, &call.request, error.clone());
         }
         if matches!(error, ServiceError::Locked { .. }) {
-            self.record_lock_conflict(&call.admission.origin, &call.request);
+            self.record_lock_conflict(&call.admission.sender, &call.request);
         }
         let is_late = matches!(error, ServiceError::DeadlineExceeded { .. });
         let asked = || {
@@ -319,7 +315,7 @@ impl Server {
         };
         let explained = self.shared.explain(error, is_late.then(asked).flatten());
         let served = Err(explained);
-        self.record_end(&call.request, call.arrived, call.held_until, &served);
+        self.record_end(&call.request, call.admission.sender.origin, call.arrived, call.held_until, &served);
         served
     }
 
@@ -330,25 +326,29 @@ impl Server {
         memory: Charge,
     ) -> Served {
         panic_failpoint!("request.served", request);
+        let is_forwarded = admission.sender.origin == Origin::Forwarded;
         if let (Request::BatchWrite(batch), Response::BatchWrite(written)) = (&*request, &response)
+            && !is_forwarded
             && written.succeeded
         {
             self.redis_deadlines.add_published(batch, admission.cipher.as_deref(), written.commit_timestamp);
         }
         if let Some(cursor) = cursor_origin::of_response(&mut response) {
-            self.add_cursor_origin(cursor, &request, &admission);
+            self.add_cursor_origin(cursor, &admission);
         }
         if admission.uses_leases {
-            self.note_leases(&admission.origin, &request, &response);
+            self.note_leases(&admission.sender, &request, &response);
         }
         if let Response::Etcd(etcd) = &response {
-            self.audit_lease_denial(&admission.origin, &request, etcd);
+            self.audit_lease_denial(&admission.sender, &request, etcd);
         }
         let decrypted = admission.cipher.map_or(Ok(()), |cipher| requests::encryption::decrypt(&mut response, &cipher));
         let mut served = decrypted.map(|()| (response, memory)).map_err(Explained::from);
-        let is_sampled = self.record_end(&request, arrived, held_until, &served);
-        self.record_query(&admission.origin, &request, &mut served, is_sampled);
-        if let (Request::Scan(scan), Ok((Response::Scan(page), _))) = (&*request, &served) {
+        let is_sampled = self.record_end(&request, admission.sender.origin, arrived, held_until, &served);
+        self.record_query(&admission.sender, &request, &mut served, is_sampled);
+        if let (Request::Scan(scan), Ok((Response::Scan(page), _))) = (&*request, &served)
+            && !is_forwarded
+        {
             self.metrics.named_locks.scanned(scan, page);
         }
         served
@@ -375,13 +375,16 @@ impl Server {
     async fn attempt(&self, call: &mut AdmittedRequest, tried: Vec<NodeId>) -> Result<Response, ServiceError> {
         let deadline = call.admission.deadline;
         let space = &call.admission.space;
-        let mut search = LeaderSearch::new(deadline, tried);
+        let mut execution =
+            Execution { search: LeaderSearch::new(deadline, tried), properties: call.admission.properties };
         let result = match &call.admission.lease_check {
-            None => self.execute_in(&mut search, &call.request, space, deadline).await,
+            None => self.execute_in(&mut execution, &call.request, space, deadline).await,
             // Boxed to keep the future small for all other requests.
-            Some(check) => Box::pin(self.execute_with_check(check, &call.request, space, deadline, &mut search)).await,
+            Some(check) => {
+                Box::pin(self.execute_with_check(check, &call.request, space, deadline, &mut execution)).await
+            }
         };
-        call.held_until = call.held_until.or(search.held_until());
+        call.held_until = call.held_until.or(execution.search.held_until());
         result
     }
 
@@ -389,6 +392,7 @@ impl Server {
     fn step(
         &self,
         request: &Request,
+        properties: Properties,
         space: &Space,
         tried: &[NodeId],
         is_first: bool,
@@ -410,11 +414,11 @@ impl Server {
             (RoutePlan::Hold(refusal), _) => Ok(RouteStep::Hold { shard, refusal }),
             (RoutePlan::Refuse(error), _) => Err(error),
             (RoutePlan::Forward { node, address }, _) => {
-                Ok(RouteStep::Forward(RemoteTarget { shard, node, address, space }))
+                Ok(RouteStep::Forward(RemoteTarget { shard, node, address, space, is_write: properties.is_write }))
             }
             (RoutePlan::Serve, Some(replica)) => {
                 replica.set_quiet(is_quiet);
-                Ok(RouteStep::Local(LocalTarget { view, space, shard, replica }, keys))
+                Ok(RouteStep::Local(LocalTarget { view, space, shard, replica, properties }, keys))
             }
             // The replica went away between the plan and now.
             (RoutePlan::Serve, None) => Err(kv_node_state::router::no_leader(&shard)),
@@ -422,7 +426,7 @@ impl Server {
     }
 
     fn local<'h>(&'h self, target: &'h LocalTarget, deadline: Instant) -> local::Call<'h> {
-        let LocalTarget { view, space, shard, replica } = target;
+        let LocalTarget { view, space, shard, replica, properties } = target;
         local::Call {
             shared: &self.shared,
             contention: &self.contention,
@@ -430,13 +434,15 @@ impl Server {
             space: *space,
             shard,
             replica,
+            properties: *properties,
             deadline,
         }
     }
 
     /// Routes and executes a request until it has a result, or no node is left to try and it can be held no longer.
     async fn execute(&self, request: &Request, space: &Space, deadline: Instant) -> Result<Response, ServiceError> {
-        self.execute_in(&mut LeaderSearch::new(deadline, Vec::new()), request, space, deadline).await
+        let search = LeaderSearch::new(deadline, Vec::new());
+        self.execute_in(&mut Execution { search, properties: Properties::of(request) }, request, space, deadline).await
     }
 
     /// Like [`Server::execute`], for a node's own request to a shard. A shard never passes to another keyspace.
@@ -448,7 +454,7 @@ impl Server {
     /// Like [`Server::execute`], for a caller that reads the search afterwards.
     async fn execute_in(
         &self,
-        search: &mut LeaderSearch,
+        Execution { search, properties }: &mut Execution,
         request: &Request,
         space: &Space,
         deadline: Instant,
@@ -457,7 +463,7 @@ impl Server {
         // The shard at which an earlier attempt may have applied the write.
         let mut in_doubt = None;
         let result = loop {
-            let step = match self.step(request, space, &search.tried, std::mem::take(&mut is_first)) {
+            let step = match self.step(request, *properties, space, &search.tried, std::mem::take(&mut is_first)) {
                 Ok(step) => step,
                 Err(error) => break Err(error),
             };
@@ -491,7 +497,7 @@ impl Server {
                 },
                 RouteStep::Hold { shard, refusal } => {
                     let header = requests::header(request);
-                    if !Box::pin(self.shared.locator.hold(search, header, &shard, requests::cost(request))).await {
+                    if !Box::pin(self.shared.locator.hold(search, header, &shard, properties.cost)).await {
                         break Err(refusal);
                     }
                 }

@@ -18,7 +18,6 @@ use kv_node_catalog::view::serves;
 use kv_node_state::errors::internal;
 use kv_node_state::node::NodeShared;
 use kv_node_state::router::{Space, creating, replaced};
-use kv_node_state::security::access::caller::Caller;
 use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_node_state::timeouts::grpc_timeout;
 use kv_proto::errors::{Outcome, ServiceError};
@@ -45,7 +44,7 @@ use super::tasks::Tasks;
 use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, unknown};
 use crate::requests::scan::{cursor, ranges::Bounds};
 use crate::requests::{self};
-use crate::serve::Server;
+use crate::serve::{Requester, Server};
 
 /// A snapshot needs every shard. A lock in one that the read does not use must leave time for an attempt without it.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -217,7 +216,7 @@ impl Drop for PinnedSnapshot {
             Request::ReleaseSnapshot(pb::ReleaseSnapshotRequest { header, pin_id: self.pin_id, ..Default::default() });
         let server = server.clone();
         // The pin expires if the release fails, or overtakes a prepare that timed out.
-        tasks.spawn(async move { drop(server.call(&Caller::Node, release, grpc_timeout(None)).boxed().await) });
+        tasks.spawn(async move { drop(server.call(&Requester::NODE, release, grpc_timeout(None)).boxed().await) });
     }
 }
 
@@ -390,7 +389,7 @@ impl Database {
                 began: retry.began(),
                 ..self.header(until)
             };
-            let error = match self.server.call(&Caller::Node, attempt, grpc_timeout(None)).await {
+            let error = match self.server.call(&Requester::NODE, attempt, grpc_timeout(None)).await {
                 Ok((response, _)) => return Ok(response),
                 Err(failure) => failure.error,
             };

@@ -13,7 +13,6 @@ use kv_node_base::version;
 use kv_node_catalog::ShardInfo;
 use kv_node_state::cluster::peers::STATUS_TIMEOUT;
 use kv_node_state::node::status::{Process, resident_bytes};
-use kv_node_state::security::access::caller::Caller;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{KeyspaceId, NodeId, ShardId};
 use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
@@ -37,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{COMMAND_TIMEOUT, LARGE_REQUESTS_FACTOR, Redis, announced_version, availability};
+use crate::serve::Requester;
 use crate::watch::stream::run;
 
 struct NodeAdapter {
@@ -67,7 +67,7 @@ impl Redis {
         };
         let request = WatchRequest { watch_id: 1, request: Some(watch_request::Request::Start(start)) };
         let (out, messages) = feeds.outbox(0);
-        let runs = run(feeds, Caller::Node, None, stream::iter([Ok(request)]).chain(stream::pending()), out);
+        let runs = run(feeds, Requester::NODE, stream::iter([Ok(request)]).chain(stream::pending()), out);
         stream::select(messages.map(|message| message.response), runs.map(|()| None).into_stream())
             .take_while(|message| {
                 future::ready(matches!(message, Some(WatchMessage::Started(_) | WatchMessage::Changes(_))))

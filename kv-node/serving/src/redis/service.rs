@@ -46,7 +46,6 @@ use super::large_messages::{self, LargeMessages};
 use super::submit::{job_bytes, slot_of};
 use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, LARGE_REQUESTS_FACTOR, Redis, check_size, job_batch_expiry, unknown};
 use crate::requests::validate::{self, Violations};
-use crate::services::kv::client_address;
 
 /// Large enough for one largest element.
 const EXECUTE_REQUEST_BYTES_MAX: usize = ENTRY_BYTES_MAX + (1 << 20);
@@ -283,7 +282,7 @@ impl RedisService for Api {
     async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
         let grpc = grpc_timeout(request.metadata().get("grpc-timeout").map(|value| value.as_encoded_bytes()));
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
-        let (address, database) = (client_address(&request), request.get_ref().database);
+        let (address, database) = (Peer::ip(request.extensions().get()), request.get_ref().database);
         let owner = self.redis.owner(database, request.extensions().get::<Peer>().map_or(0, Peer::client));
         let (replies, charge) =
             self.run(&caller, address, owner, request.into_inner(), grpc).await.inspect_err(|error| {

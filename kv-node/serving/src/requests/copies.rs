@@ -2,37 +2,15 @@
 //!
 //! Not here: refusing such writes on a full disk (`reserve`); pacing them (`serve::pacing`).
 
-use kv_proto::limits::KEY_BYTES_MAX;
-use kv_proto::pb::etcd::shard::call::Kind as CallKind;
 use kv_proto::pb::v1::pipeline_call::Request;
 
-use super::lease_access::only_renews;
-use super::{audit_keys, changes_keys, cost, key_writes};
-
-/// Fits a renewal of the longest key, which is named by a condition and by an operation.
-const RENEWAL_BYTES_MAX: u64 = 4 * KEY_BYTES_MAX as u64;
-
-/// Returns whether a request is small and only renews leases or locks, through the etcd API or the native one.
-#[must_use]
-pub fn is_renewal(request: &Request) -> bool {
-    if let Request::Etcd(etcd) = request {
-        return etcd.call.as_ref().is_some_and(|call| matches!(call.kind, Some(CallKind::Renew(_))));
-    }
-    only_renews(request) && key_writes(request).next().is_some() && cost(request) <= RENEWAL_BYTES_MAX
-}
-
-/// Returns whether a request renews one lease or lock and does nothing else, as clients do. A batch of many renewals does
-/// not count, because any key can have a lease, and so the batch can copy any amount of data.
-#[must_use]
-pub fn is_single_renewal(request: &Request) -> bool {
-    only_renews(request) && key_writes(request).count() == 1
-}
+use super::{Properties, audit_keys, key_writes};
 
 /// Returns how many values a write may copy. A change of the expiry stores the value again, and a shard that keeps old
 /// versions copies every value that is replaced. A single renewal never counts, because a delay would lose its locks.
 #[must_use]
-pub fn copied_values(request: &Request, keeps_history: bool) -> usize {
-    if keeps_history && changes_keys(request) && !is_single_renewal(request) {
+pub fn copied_values(request: &Request, properties: Properties, keeps_history: bool) -> usize {
+    if keeps_history && properties.changes_keys && !properties.is_single_renewal {
         return audit_keys(request).len().max(1);
     }
     let expiry_changes = || key_writes(request).filter(|write| write.value_bytes.is_none());
@@ -60,11 +38,15 @@ mod tests {
     fn only_a_single_renewal_is_exempt_from_the_limits_on_copies() {
         let requests =
             [expire(1, When::LeaseMs(1000)), expire(50, When::LeaseMs(1000)), expire(1, When::AfterMs(1000))];
-        assert_eq!(requests.each_ref().map(is_single_renewal), [true, false, false]);
+        let is_renewal = |request: &Request| Properties::of(request).is_renewal;
+        assert_eq!(requests.each_ref().map(|request| Properties::of(request).is_single_renewal), [true, false, false]);
         assert_eq!(requests.each_ref().map(is_renewal), [true, true, false]);
         assert!(!is_renewal(&expire(0, When::LeaseMs(1000))) && !is_renewal(&expire(10_000, When::LeaseMs(1000))));
         for keeps_history in [false, true] {
-            assert_eq!(requests.each_ref().map(|request| copied_values(request, keeps_history)), [0, 50, 1]);
+            assert_eq!(
+                requests.each_ref().map(|request| copied_values(request, Properties::of(request), keeps_history)),
+                [0, 50, 1]
+            );
         }
     }
 }

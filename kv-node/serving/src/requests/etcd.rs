@@ -251,14 +251,6 @@ pub(super) fn set_user(request: &mut Request, user: u64, is_limited: impl FnOnce
     }
 }
 
-/// Makes a native client's deletion an ordinary one. A large deletion flushes the memtables of all keyspaces, so only
-/// the etcd frontend may choose it.
-pub(crate) fn clear_large_deletion(request: &mut Request) {
-    if let Request::Etcd(EtcdRequest { call: Some(call), .. }) = request {
-        call.is_large_deletion = false;
-    }
-}
-
 /// Returns the name of an etcd call in the audit log.
 pub(super) fn audit_name(request: &EtcdRequest) -> &'static str {
     match &call_of(request).kind {

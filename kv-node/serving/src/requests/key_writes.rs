@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use kv_proto::pb::v1::expiry::When;
+use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::write_operation::Operation as WireOperation;
 use kv_proto::pb::v1::{Expiry as WireExpiry, WriteOperation};
 
@@ -56,4 +57,11 @@ impl<'r> KeyWrites<'r> {
     pub(super) fn all(self) -> impl Iterator<Item = KeyWrite<'r>> {
         self.single.into_iter().chain(self.branches.into_iter().flatten().filter_map(KeyWrite::of))
     }
+}
+
+/// Whether all operations of a request are renewals.
+pub(super) fn only_renews(request: &Request) -> bool {
+    let is_renewal = |write: KeyWrite<'_>| write.is_lease() && write.value_bytes.is_none();
+    let Request::BatchWrite(batch) = request else { return false };
+    batch.operations.iter().all(|operation| KeyWrite::of(operation).is_some_and(is_renewal))
 }

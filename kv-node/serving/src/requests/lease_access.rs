@@ -35,7 +35,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::{KeyValue, LeaseCaller};
 use kv_raft::command::{Condition, Expected, Expiry, NO_OWNER, Operation};
 
-use super::key_writes::KeyWrite;
+use super::key_writes::{KeyWrite, only_renews};
 use super::scan::ranges::below;
 use super::{Changes, header_mut, is_write, key_writes, kind};
 
@@ -167,6 +167,7 @@ pub fn permit_user(
     check_level: CheckLevel<'_>,
 ) -> Result<Option<Box<LeaseCheck>>, AccessError> {
     let CallerPermissions::Bound(principal) = permissions else { return Ok(None) };
+    // Without required authentication, a user can claim to forward a request.
     header_mut(request).lease_caller = None;
     let is_limited = |verb| !principal.rights.allow_range(verb, keyspace.id, &KeyRange::all());
     super::etcd::set_user(request, principal.user.user_id, is_limited);
@@ -312,13 +313,6 @@ fn created_leases(request: &Request) -> impl Iterator<Item = LeaseId> {
 
 fn creates_lease(request: &Request) -> bool {
     created_leases(request).next().is_some()
-}
-
-/// Whether all operations of a request are renewals.
-pub(super) fn only_renews(request: &Request) -> bool {
-    let is_renewal = |write: KeyWrite<'_>| write.is_lease() && write.value_bytes.is_none();
-    let Request::BatchWrite(batch) = request else { return false };
-    batch.operations.iter().all(|operation| KeyWrite::of(operation).is_some_and(is_renewal))
 }
 
 /// Adds to a command what its [`LeaseCaller`] demands: conditions on the owners of leases, and the owner of new ones.

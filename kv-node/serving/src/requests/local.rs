@@ -18,7 +18,7 @@ use kv_node_state::work::ReadKind;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1::pipeline_call::Request;
-use kv_proto::pb::v1::{Consistency, KeyValue, ReadOptions, RequestHeader, ResponseHeader};
+use kv_proto::pb::v1::{Consistency, KeptRange, KeyValue, ReadOptions, RequestHeader, ResponseHeader};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::{EncodedCommand, Lifetime, Reply, Versioned};
 use kv_raft::data_engine::{DataError, PointRead, ReadKeys, ReadView, WaiterGuard};
@@ -27,7 +27,7 @@ use kv_raft::replica::{ProposeResult, ReadError, ReadMode, Replica, ResultSlot};
 use kv_raft::transaction::TransactionId;
 use tokio::time::{Instant, timeout_at};
 
-use super::key_value;
+use super::{Properties, key_value};
 use crate::contention::Contention;
 
 /// Retry delay while the node activates a new feature level from the catalog.
@@ -47,6 +47,8 @@ pub struct Call<'a> {
     pub shard: &'a ShardInfo,
     /// The local replica of the shard.
     pub replica: &'a Replica,
+    /// The request's properties.
+    pub properties: Properties,
     /// The request's deadline.
     pub deadline: Instant,
 }
@@ -76,6 +78,12 @@ impl Call<'_> {
         self.replica.range().is_ok_and(|(range, _)| range.covers(keys))
     }
 
+    /// Like [`Self::holds`], for the range of a snapshot's part.
+    #[must_use]
+    pub fn holds_kept(&self, kept: &KeptRange) -> bool {
+        KeyRange::new(kept.start.clone(), kept.end.clone()).is_some_and(|range| self.holds(&range))
+    }
+
     /// Returns the routing state that the request was routed with.
     #[must_use]
     pub fn routing(&self) -> RoutingState<'_> {
@@ -94,7 +102,7 @@ impl Call<'_> {
     pub fn check_link(&self, request: &Request) -> Result<(), ServiceError> {
         let view = self.shared.view.load();
         let number = super::header(request).link;
-        if (number == 0 && view.links().is_none()) || !super::changes_keys(request) {
+        if (number == 0 && view.links().is_none()) || !self.properties.changes_keys {
             return Ok(());
         }
         let Some(why) = view.links().refusal(self.space.id.0, number) else { return Ok(()) };

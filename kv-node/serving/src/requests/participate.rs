@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use kv_node_state::errors;
 use kv_node_state::router::creating;
 use kv_proto::errors::ServiceError;
-use kv_proto::levels::{SCHEDULES, STAGED_TRANSACTIONS, TRANSACTIONS};
+use kv_proto::levels::{NAMED_ATTEMPTS, SCHEDULES, STAGED_TRANSACTIONS, TRANSACTIONS};
 use kv_proto::limits::{
     EXPIRES_MS_MAX, KEYSPACE_SHARDS_MAX, SNAPSHOT_MS_MAX, STAGED_PARTS_MAX, TIMEOUT_MS_MAX, TRANSACTION_SHARDS_MAX,
 };
@@ -23,7 +24,8 @@ use super::{
     AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed,
     TransactionReply, Verb, Write, entry_bytes, key_value,
 };
-use crate::requests::validate::Violations;
+use crate::requests::local::Call;
+use crate::requests::validate::{Violations, header_of, session_tag};
 
 /// How long a finish step may wait to share a log entry, unless a request is blocked on the transaction.
 const FINISH_BATCH_DELAY: Duration = Duration::from_millis(1);
@@ -120,6 +122,25 @@ impl Kind for ParticipateRequest {
         };
         writes(self).level().max(own)
     }
+}
+
+impl Write for ParticipateRequest {
+    /// None: only nodes send this request, and the coordinator has checked the transaction that it belongs to.
+    fn key_writes(&self) -> KeyWrites<'_> {
+        KeyWrites::default()
+    }
+
+    fn changes_keys(&self) -> bool {
+        self.step() == TransactionStep::Prepare && writes(self).has_operations()
+    }
+
+    fn adds_data(&self, _keyspace: &str) -> bool {
+        false
+    }
+
+    fn stores_values(&self, keyspace: &str) -> bool {
+        writes(self).stores_values(keyspace)
+    }
 
     /// Only prepares need disk space. Resolution releases locks and needs no more space than the prepared transaction
     /// has.
@@ -141,24 +162,40 @@ impl Kind for ParticipateRequest {
             | TransactionStep::Unspecified => Duration::ZERO,
         }
     }
-}
 
-impl Write for ParticipateRequest {
-    /// None: only nodes send this request, and the coordinator has checked the transaction that it belongs to.
-    fn key_writes(&self) -> KeyWrites<'_> {
-        KeyWrites::default()
+    /// Every node has a level pending before any activates it, so a node that lags need not refuse a named step.
+    fn check_at_leader(&self, call: &Call<'_>) -> Result<(), ServiceError> {
+        if self.attempt_expires != 0 && call.catalog.feature_levels().1 < NAMED_ATTEMPTS {
+            call.check_level(NAMED_ATTEMPTS)?;
+        }
+        Ok(())
     }
 
-    fn changes_keys(&self) -> bool {
-        self.step() == TransactionStep::Prepare && writes(self).has_operations()
+    fn after_proposal(&self, call: &Call<'_>) {
+        if self.step() == TransactionStep::Finish
+            && let Some(tag) = session_tag(header_of(&self.header))
+        {
+            call.replica.hand_off_locks(tag.transaction());
+        }
     }
 
-    fn adds_data(&self, _keyspace: &str) -> bool {
-        false
-    }
-
-    fn stores_values(&self, keyspace: &str) -> bool {
-        writes(self).stores_values(keyspace)
+    fn confirm_response(&self, call: &Call<'_>, response: &mut Response) -> Result<(), ServiceError> {
+        let Response::Participate(vote) = response else { return Ok(()) };
+        if vote.state() != TransactionState::Prepared {
+            return Ok(());
+        }
+        if self.kept.as_ref().is_some_and(|kept| !call.holds_kept(kept)) {
+            vote.set_state(TransactionState::Aborted);
+        } else if self.step() == TransactionStep::Inquire && !self.participants.is_empty() {
+            // The state machine answers an inquiry without a name for whichever attempt it has prepared.
+            let transaction = session_tag(header_of(&self.header)).map(|tag| tag.transaction());
+            let prepared = transaction.and_then(|transaction| call.replica.prepared_attempt(transaction));
+            // If the part has been resolved meanwhile, the inquiry is repeated.
+            if prepared.ok_or_else(|| errors::locked(call.shard.id()))? != Attempt::unnamed(&self.participants) {
+                vote.set_state(TransactionState::Forgotten);
+            }
+        }
+        Ok(())
     }
 
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {

@@ -17,6 +17,7 @@ use super::{
     AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
     Write,
 };
+use crate::requests::local::Call;
 use crate::requests::validate::Violations;
 
 impl Kind for ReleaseSnapshotRequest {
@@ -59,10 +60,6 @@ impl Kind for ReleaseSnapshotRequest {
     fn level(&self) -> u32 {
         SNAPSHOT_RELEASE
     }
-
-    fn needs_disk_space(&self) -> bool {
-        false
-    }
 }
 
 impl Write for ReleaseSnapshotRequest {
@@ -76,6 +73,18 @@ impl Write for ReleaseSnapshotRequest {
 
     fn adds_data(&self, _keyspace: &str) -> bool {
         false
+    }
+
+    fn needs_disk_space(&self) -> bool {
+        false
+    }
+
+    /// The shard that took over keys also has their pins. `STALE_ROUTE` would only make this node repeat the same part.
+    fn confirm_response(&self, call: &Call<'_>, _response: &mut Response) -> Result<(), ServiceError> {
+        if self.kept.as_ref().is_some_and(|kept| !call.holds_kept(kept)) {
+            return Err(ServiceError::ShardNotFound { shard: call.shard.id() });
+        }
+        Ok(())
     }
 
     fn changes<'k>(&'k self, _keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {

@@ -28,13 +28,13 @@ use super::copies::copied_values;
 use super::local::Call;
 use super::{header, header_mut, kind};
 
-/// Sets `uses_disk_reserve` in a request that a client has sent, whatever the client put there.
+/// Sets `uses_disk_reserve` in a client's request that unblocks a standby.
+#[inline]
 pub fn mark(request: &mut Request, may_manage: impl FnOnce() -> bool) {
-    let is_replicated = header(request).link != 0;
-    let uses_reserve =
-        is_replicated && matches!(&*request, Request::BatchWrite(batch) if unblocks_standby(batch, may_manage));
-    if header(request).uses_disk_reserve != uses_reserve {
-        header_mut(request).uses_disk_reserve = uses_reserve;
+    if header(request).link != 0
+        && matches!(&*request, Request::BatchWrite(batch) if unblocks_standby(batch, may_manage))
+    {
+        header_mut(request).uses_disk_reserve = true;
     }
 }
 
@@ -122,7 +122,7 @@ fn disk_use(call: &Call<'_>, request: &Request) -> DiskUse {
     let uses_reserve = header(request).uses_disk_reserve;
     if stores_values && !uses_reserve {
         DiskUse::Adds
-    } else if (keeps_history || !uses_reserve) && copied_values(request, keeps_history) > 0 {
+    } else if (keeps_history || !uses_reserve) && copied_values(request, call.properties, keeps_history) > 0 {
         DiskUse::Copies
     } else {
         DiskUse::Frees
@@ -152,6 +152,7 @@ mod tests {
             operations: puts.iter().map(put).collect(),
             conditions: Vec::new(),
         });
+        crate::requests::Origin::Client.clear_privileged(&mut request);
         mark(&mut request, || may_manage);
         header(&request).uses_disk_reserve
     }

@@ -1,5 +1,6 @@
 //! The `TakeSnapshot` request: pins one MVCC timestamp at which all shards of a keyspace can be read consistently.
 
+use kv_node_state::errors;
 use kv_node_state::router::no_shard;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
@@ -16,6 +17,7 @@ use super::{
     AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
     Write,
 };
+use crate::requests::local::Call;
 use crate::requests::validate::Violations;
 
 /// An export renews this timestamp to learn whether the cluster supports renewals. It must not pin the whole history of
@@ -99,6 +101,11 @@ impl Write for TakeSnapshotRequest {
 
     fn adds_data(&self, _keyspace: &str) -> bool {
         false
+    }
+
+    /// A snapshot must cover the whole range that it was routed for, or be taken again.
+    fn confirm_response(&self, call: &Call<'_>, _response: &mut Response) -> Result<(), ServiceError> {
+        if call.holds(&call.shard.range) { Ok(()) } else { Err(errors::range_changed()) }
     }
 
     fn changes<'k>(&'k self, _keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {

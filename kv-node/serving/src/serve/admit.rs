@@ -20,11 +20,11 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::{Consistency, RequestHeader};
 use tokio::time::Instant;
 
-use super::policy::RateCharge;
-use super::queries::QueryOrigin;
-use super::{Admission, AdmittedRequest, RequestFuture, Served, Server, cursor_origin, knows_more};
-use crate::requests;
+use super::policy::{Arrival, RateCharge};
+use super::queries::Sender;
+use super::{Admission, AdmittedRequest, RequestFuture, Requester, Served, Server, cursor_origin, knows_more};
 use crate::requests::lease_use::LeaseUse;
+use crate::requests::{self, Properties};
 
 impl Server {
     /// Validates and authorizes a request, and charges it to the admission budget.
@@ -32,58 +32,53 @@ impl Server {
     #[expect(clippy::inline_always, reason = "a call copies the large result, which adds 1 % to a get")]
     pub(super) fn admit(
         &self,
-        caller: &Caller,
+        requester: &Requester,
         request: &mut Request,
         grpc: GrpcTimeout,
         arrived: Instant,
     ) -> Result<Admission, AccessError> {
         let timeout = self.validate(request, grpc)?;
         let view = self.shared.view.load();
-        if *caller != Caller::Node && view.access().is_required() {
-            // Forwarded requests skip the keyspace policy, so only nodes may mark a request as forwarded.
-            requests::header_mut(request).hops = 0;
-        }
+        let origin = requester.origin_of(requests::header(request), &view);
+        origin.clear_privileged(request);
         let space = self.shared.routing(&view).space(requests::header(request));
         // Only an authenticated caller learns whether the keyspace exists.
-        let (permissions, lease_check) = self.permit(caller, &view, space.as_ref(), request)?;
+        let (permissions, lease_check) = self.permit(requester, &view, space.as_ref(), request)?;
         let space = space?;
+        let mut properties = Properties::of(request);
         // These two kinds have no cursor, and a client's get has no field with a feature level.
         if !matches!(request, Request::Get(_) | Request::Put(_)) {
-            self.check_level_and_cursor(request, &view, &space)?;
+            self.check_level_and_cursor(request, properties, &view, &space)?;
         }
         if let CallerPermissions::Bound(principal) = &permissions {
             requests::mix_session(request, &principal.mask);
         }
-        // The handles of the native API have a `reader`, and that of the etcd frontend has none.
-        let is_from_etcd_frontend = matches!(request, Request::Etcd(_)) && self.reader.is_none();
-        if *caller != Caller::Node && requests::header(request).hops == 0 {
+        if origin.is_client() {
             requests::reserve::mark(request, || permissions.may(Verb::Manage, "").is_ok());
-            if !is_from_etcd_frontend {
-                requests::etcd::clear_large_deletion(request);
-            }
         }
-        let leases = LeaseUse::of(request).filter(|_| *caller != Caller::Node);
+        let leases = LeaseUse::of(request).filter(|_| origin.is_client());
         let uses_leases = leases.is_some();
-        let rate_charge = leases
-            .map_or(RateCharge::RateLimits, |used| self.take_renewal_allowance(&permissions, space.id, request, &used));
-        let cipher = self.apply_policy(caller, &view, &space, request, rate_charge)?;
+        let rate_charge = leases.map_or(RateCharge::RateLimits, |used| {
+            self.take_renewal_allowance(&permissions, space.id, requester.address, &used)
+        });
+        let arrival = Arrival { requester, origin, view: &view, space: &space };
+        let cipher = self.apply_policy(arrival, request, &mut properties, rate_charge)?;
         if cipher.is_some() {
             // Encryption makes values longer, and other nodes validate the longer form.
             requests::check(request, self.shared.cluster_id(), grpc)?;
         }
-        let cost = requests::cost(request);
         // Without authentication every client has all permissions, and none is known to be an administrator.
-        let is_administrator =
-            || matches!(caller, Caller::Operator | Caller::User(_)) && permissions.may(Verb::Operate, "").is_ok();
-        // The etcd frontend has already charged its requests.
-        let bytes = if is_from_etcd_frontend { 0 } else { cost as usize };
-        let permit = self.charge_request(request, space.tenant, bytes, is_administrator)?;
+        let is_administrator = || {
+            matches!(requester.caller, Caller::Operator | Caller::User(_)) && permissions.may(Verb::Operate, "").is_ok()
+        };
+        let permit = self.charge_request(requester, origin, space.tenant, properties, is_administrator)?;
         // The margin for sending the response may have used up the whole timeout.
         if timeout.is_zero() {
             return Err(errors::deadline("queue", Outcome::NotApplied).into());
         }
-        let origin = QueryOrigin::new(caller, permissions, space.id, cost);
-        Ok(Admission { permit, space, cipher, lease_check, uses_leases, origin, deadline: arrived + timeout })
+        let sender = Sender::new(requester, origin, permissions, space.id, properties.cost);
+        let deadline = arrived + timeout;
+        Ok(Admission { permit, space, cipher, lease_check, uses_leases, sender, properties, deadline })
     }
 
     /// Refuses a read that the cluster's feature level does not allow, because an older node would ignore its new fields.
@@ -91,11 +86,12 @@ impl Server {
     fn check_level_and_cursor(
         &self,
         request: &mut Request,
+        properties: Properties,
         view: &CatalogView,
         space: &Space,
     ) -> Result<(), ServiceError> {
-        if !requests::is_write(request) {
-            requests::local::check_level(&self.shared, view, requests::level(request))?;
+        if !properties.is_write {
+            requests::local::check_level(&self.shared, view, properties.level)?;
         }
         // An operator saves the data of a lone restored node with stale scans, which need no quorum.
         let is_stale_scan = matches!(request, Request::Scan(scan) if scan.read.is_some_and(|read| read.consistency() == Consistency::Stale));
@@ -111,7 +107,7 @@ impl Server {
     #[cold]
     pub(super) fn refuse_or_wait(
         &self,
-        caller: &Caller,
+        requester: &Requester,
         mut request: Box<Request>,
         grpc: GrpcTimeout,
         arrived: Instant,
@@ -122,22 +118,23 @@ impl Server {
         // Admission fails with this error before it changes the request's session or values.
         let lags =
             matches!(error, AccessError::Other(ServiceError::ShardNotFound { .. })) && may_find_shard(header, &view);
-        let charge = || self.charge_request(&request, 0, requests::cost(&request) as usize, || false).ok();
+        let origin = requester.origin_of(header, &view);
+        let charge = || self.charge_request(requester, origin, 0, Properties::of(&request), || false).ok();
         let Some(permit) = lags.then(charge).flatten() else {
-            return ControlFlow::Break(self.not_admitted(&request, arrived, error));
+            return ControlFlow::Break(self.not_admitted(&request, origin, arrived, error));
         };
         // The catalog may have arrived since the refusal.
         let known = knows_more(header, &view).then(|| view.version());
         let deadline = arrived + self.validate(&request, grpc).unwrap_or_default();
-        let caller = caller.clone();
+        let requester = requester.clone();
         ControlFlow::Continue(Box::pin(async move {
             if let Some(known) = known {
                 self.catch_up(known, deadline).await;
             }
             drop(permit);
-            let admission = match self.admit(&caller, &mut request, grpc, arrived) {
+            let admission = match self.admit(&requester, &mut request, grpc, arrived) {
                 Ok(admission) => admission,
-                Err(error) => return self.not_admitted(&request, arrived, error),
+                Err(error) => return self.not_admitted(&request, origin, arrived, error),
             };
             self.dispatch(AdmittedRequest { request, arrived, held_until: None, admission }, Vec::new()).await
         }))

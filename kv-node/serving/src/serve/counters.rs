@@ -29,9 +29,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use super::{LocalTarget, Server, check_write};
+use super::{LocalTarget, Server};
 use crate::requests::counters::chain::{Chain, Counter, Counters};
-use crate::requests::{self, Keys, counters, local};
+use crate::requests::{self, Keys, check_write, counters, local};
 
 /// A round is full with this many writes, keys or bytes. They bound the work that one wrong assumption wastes.
 const ROUND_WRITES_MAX: usize = 1024;

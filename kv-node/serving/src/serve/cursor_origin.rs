@@ -20,7 +20,6 @@ use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{DeleteRangeRequest, DeleteRangeResponse, ScanRequest, ScanResponse};
 
 use super::{Admission, Server};
-use crate::requests;
 
 const FORMAT: u8 = 2;
 
@@ -74,9 +73,8 @@ pub(super) fn remove(cursor: &mut Bytes, cluster_id: &str, generation: u64) -> R
 
 impl Server {
     /// Adds the prefix to a cursor for a client, as soon as all nodes accept it. Nodes decode their own cursors.
-    pub(super) fn add_cursor_origin(&self, cursor: &mut Bytes, request: &Request, admission: &Admission) {
-        let is_for_client = !admission.origin.is_node && requests::header(request).hops == 0;
-        if is_for_client && self.shared.host.context().level() >= CURSOR_ORIGINS {
+    pub(super) fn add_cursor_origin(&self, cursor: &mut Bytes, admission: &Admission) {
+        if admission.sender.origin.is_client() && self.shared.host.context().level() >= CURSOR_ORIGINS {
             add(cursor, self.shared.cluster_id(), admission.space.first_generation);
         }
     }

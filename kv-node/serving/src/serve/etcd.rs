@@ -8,7 +8,6 @@ use kv_etcd::node::PinChange;
 use kv_node_catalog::view::serves;
 use kv_node_state::errors::internal;
 use kv_node_state::router::Space;
-use kv_node_state::security::access::caller::Caller;
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::limits::TIMEOUT_MS_MAX;
@@ -20,30 +19,30 @@ use kv_proto::pb::v1::{
 };
 use tokio::time::Instant;
 
-use super::Server;
-use super::queries::QueryOrigin;
+use super::queries::Sender;
+use super::{Requester, Server};
 
 impl Server {
     /// Serves the first call of a client's request, with authorization, quotas, auditing and admission.
     pub async fn etcd_call(
         &self,
-        caller: &Caller,
+        requester: &Requester,
         keyspace: &str,
         call: Call,
         session: Option<Session>,
         timeout: Duration,
     ) -> Result<Reply, ServiceError> {
-        let served = self.call(caller, request(keyspace, call, session, timeout), GrpcTimeout::Absent).await;
+        let served = self.call(requester, request(keyspace, call, session, timeout), GrpcTimeout::Absent).await;
         reply(served.map_err(|explained| explained.error)?.0)
     }
 
     /// Audits the denial of another user's lease. Only the shard knows a lease's owner, so the denial is a reply.
-    pub(super) fn audit_lease_denial(&self, origin: &QueryOrigin, request: &Request, response: &EtcdResponse) {
-        if let (Some(principal), Some(reply)) = (&origin.user, &response.reply)
+    pub(super) fn audit_lease_denial(&self, sender: &Sender, request: &Request, response: &EtcdResponse) {
+        if let (Some(principal), Some(reply)) = (&sender.user, &response.reply)
             && reply.refusal() == Refusal::LeaseDenied
         {
             let (who, what) = (format!("user {:?}", principal.user.name), "use another user's lease".to_owned());
-            self.audit_user_refusal(principal, request, ServiceError::PermissionDenied { who, what });
+            self.audit_user_refusal(principal, sender.address, request, ServiceError::PermissionDenied { who, what });
         }
     }
 

@@ -27,6 +27,7 @@ pub(super) struct RemoteTarget {
     pub(super) node: NodeId,
     pub(super) address: String,
     pub(super) space: Space,
+    pub(super) is_write: bool,
 }
 
 /// Why a forwarded request failed.
@@ -45,10 +46,10 @@ impl Server {
         request: &Request,
         deadline: Instant,
     ) -> Result<Response, ForwardFailure> {
-        let RemoteTarget { shard, node, address, space } = target;
+        let RemoteTarget { shard, node, address, space, is_write } = target;
         let tenant = space.tenant;
         let began = Instant::now();
-        let is_write = requests::is_write(request);
+        let is_write = *is_write;
         let has_session = requests::header(request).session.is_some();
         let may_be_applied = AtomicBool::new(false);
         // The connection asks for the message only once it is open.

@@ -7,11 +7,11 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use futures::future::try_join_all;
 use kv_node_catalog::CatalogView;
 use kv_node_catalog::access::Principal;
-use kv_node_state::cluster::locator::LeaderSearch;
 use kv_node_state::errors::internal;
 use kv_node_state::router::Space;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions, NamedKeyspace};
@@ -26,7 +26,7 @@ use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{GetRequest, RequestHeader, ScanRequest, ScanResponse, ScannedRange};
 use tokio::time::Instant;
 
-use super::Server;
+use super::{Execution, Requester, Server};
 use crate::requests::lease_access::{LeaseCheck, attached_keys, permit_operator, permit_user};
 use crate::requests::scan::page::counted;
 use crate::requests::scan::ranges::Bounds;
@@ -43,7 +43,7 @@ impl Server {
     /// Refuses a call that its caller may not make, before the call is routed. Returns what remains to be checked.
     pub(super) fn permit(
         &self,
-        caller: &Caller,
+        Requester { caller, address, .. }: &Requester,
         view: &CatalogView,
         space: Result<&Space, &ServiceError>,
         request: &mut Request,
@@ -70,14 +70,20 @@ impl Server {
             Ok((permissions, check))
         });
         if let Err(error) = &permitted {
-            self.audit_refusal(&Actor::of(caller, self.client_address, view), request, error.clone());
+            self.audit_refusal(&Actor::of(caller, *address, view), request, error.clone());
         }
         permitted
     }
 
     /// Records in the audit log that a user's request was denied after its admission.
-    pub(super) fn audit_user_refusal(&self, principal: &Principal, request: &Request, error: ServiceError) {
-        let actor = Actor::of_user(principal, self.client_address, &self.shared.view.load());
+    pub(super) fn audit_user_refusal(
+        &self,
+        principal: &Principal,
+        address: Option<IpAddr>,
+        request: &Request,
+        error: ServiceError,
+    ) {
+        let actor = Actor::of_user(principal, address, &self.shared.view.load());
         self.audit_refusal(&actor, request, error.into());
     }
 
@@ -96,7 +102,7 @@ impl Server {
         request: &Request,
         space: &Space,
         deadline: Instant,
-        search: &mut LeaderSearch,
+        execution: &mut Execution,
     ) -> Result<Response, ServiceError> {
         if let Request::Scan(scan) = request {
             let page = self.list(check, scan, space, deadline).await?;
@@ -107,7 +113,7 @@ impl Server {
             let owners = self.read_leases(check, space, deadline).await?;
             check.check_owners(request.to_mut(), &owners, self.shared.view.load().access())?;
         }
-        let response = self.execute_in(search, &request, space, deadline).await?;
+        let response = self.execute_in(execution, &request, space, deadline).await?;
         if let Response::Get(get) = &response {
             check.check_entries(get.entry.as_slice())?;
         } else if let Response::BatchGet(batch) = &response {

@@ -12,37 +12,38 @@ use kv_memory::{Charge, Class, Owner};
 use kv_node_state::admission::{OVERHEAD_BYTES, Permit};
 use kv_node_state::errors::overloaded;
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use tokio::time::timeout_at;
 
-use super::{AdmittedRequest, RequestFuture, Server};
-use crate::requests;
+use super::{AdmittedRequest, RequestFuture, Requester, Server};
+use crate::requests::{self, Origin, Properties};
 
 /// A quiet tenant's larger requests have no priority, because they could take the overdraft from administrators.
 const QUIET_BYTES_MAX: usize = 4 << 10;
 
 impl Server {
-    /// Admits a request of `bytes`. One that its class refuses may still have priority.
+    /// Admits a request. One that its class refuses may still have priority.
     #[inline]
     pub(super) fn charge_request(
         &self,
-        request: &Request,
+        requester: &Requester,
+        origin: Origin,
         tenant: u32,
-        bytes: usize,
+        properties: Properties,
         is_administrator: impl FnOnce() -> bool,
     ) -> Result<Permit, ServiceError> {
         let admission = &self.shared.admission;
-        let admitted = if requests::is_write(request) {
+        let bytes = if origin == Origin::EtcdFrontend { 0 } else { properties.cost as usize };
+        let admitted = if properties.is_write {
             admission.admit(Class::Requests, bytes, || Owner { tenant, client: 0 })
         } else {
-            admission.admit(Class::Queries, bytes, || self.memory_owner(tenant))
+            admission.admit(Class::Queries, bytes, || Owner { tenant, client: requester.connection.unwrap_or(0) })
         };
         admitted.or_else(|refused| {
             let owner = Owner { tenant, client: 0 };
             if is_administrator() {
                 admission.admit(Class::Priority, bytes, Owner::default)
-            } else if requests::copies::is_renewal(request)
+            } else if properties.is_renewal
                 || (bytes <= QUIET_BYTES_MAX && self.shared.disk_reads.work().is_quiet(owner.tenant))
             {
                 let mut permit = admission.admit(Class::Priority, bytes, || owner)?;
@@ -69,13 +70,11 @@ impl Server {
         response: &Response,
         memory: &mut Charge,
     ) -> Result<(), usize> {
-        if self.reader.is_none() {
-            return Ok(());
-        }
+        let Some(client) = call.admission.sender.connection else { return Ok(()) };
         let bytes = requests::response_bytes(response) + OVERHEAD_BYTES;
         if !memory.try_small(bytes) {
-            memory.set_owner(self.memory_owner(call.admission.space.tenant));
-            if !is_repeatable(&call.request, response) {
+            memory.set_owner(Owner { tenant: call.admission.space.tenant, client });
+            if !is_repeatable(call.admission.properties, response) {
                 memory.set(bytes);
             } else if !memory.try_overdraw(bytes) {
                 return Err(bytes);
@@ -103,15 +102,11 @@ impl Server {
             self.failed(&call, overloaded("the node's budget of unread responses"))
         })
     }
-
-    fn memory_owner(&self, tenant: u32) -> Owner {
-        Owner { tenant, client: self.reader.unwrap_or(0) }
-    }
 }
 
 /// Returns whether a request changed nothing. A write whose condition failed returns the current value.
-fn is_repeatable(request: &Request, response: &Response) -> bool {
+fn is_repeatable(properties: Properties, response: &Response) -> bool {
     matches!(response, Response::CompareAndSet(set) if !set.succeeded)
         || matches!(response, Response::BatchWrite(batch) if !batch.succeeded)
-        || !requests::is_write(request)
+        || !properties.is_write
 }

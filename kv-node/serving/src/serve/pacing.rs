@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::{LocalTarget, Server};
 use crate::requests;
-use crate::requests::copies::{copied_values, is_single_renewal};
+use crate::requests::copies::copied_values;
 use crate::requests::validate::session_tag;
 
 /// The delay before a client repeats a write that has waited in vain.
@@ -26,7 +26,7 @@ const SMALL_WRITE_BYTES: u64 = 4 << 10;
 
 /// Returns whether a write must pass [`Server::pace`].
 pub(super) fn is_paced(target: &LocalTarget, request: &Request) -> bool {
-    target.replica.is_paced(class(request)) && requests::changes_keys(request) && !is_single_renewal(request)
+    target.replica.is_paced(class(request)) && target.properties.changes_keys && !target.properties.is_single_renewal
 }
 
 fn class(request: &Request) -> WriteClass {
@@ -41,14 +41,14 @@ impl Server {
         request: &Request,
         deadline: Instant,
     ) -> Result<(), ServiceError> {
-        let (bytes, now) = (requests::cost(request), Instant::now());
+        let (bytes, now) = (target.properties.cost, Instant::now());
         let may_wait = bytes <= SMALL_WRITE_BYTES || !self.shared.admission.is_half_full();
         let keeps_history = self.shared.keeps_history(&target.replica);
         let write = PacedWrite {
             class: class(request),
             client: session_tag(requests::header(request)).map(|session| session.client),
             bytes,
-            copied_values: copied_values(request, keeps_history) as u64,
+            copied_values: copied_values(request, target.properties, keeps_history) as u64,
             wait_until: if may_wait { now + deadline.saturating_duration_since(now) / 2 } else { now },
         };
         target.replica.pace(write).await.map_err(|node| ServiceError::Overloaded {

@@ -34,11 +34,11 @@ use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 
-use super::Server;
-use super::queries::QueryOrigin;
+use super::queries::Sender;
+use super::{Requester, Server};
 use crate::requests::lease_use::{LeaseUse, Liveness};
 use crate::requests::validate::Violations;
-use crate::requests::{self, encryption, max_age};
+use crate::requests::{self, Origin, Properties, encryption, max_age};
 
 /// Retry delay at the storage quota: roughly the time for deletions to free space and for nodes to report it.
 const STORAGE_QUOTA_RETRY: Duration = Duration::from_secs(10);
@@ -67,6 +67,26 @@ struct AllowanceKeys {
     leases: Vec<u64>,
 }
 
+impl AllowanceKeys {
+    fn new(user: Option<&Principal>, keyspace: KeyspaceId, address: Option<IpAddr>, used: &LeaseUse<'_>) -> Self {
+        let scope = (keyspace.0, user.map(|principal| principal.user.user_id));
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        Self {
+            client: hasher.hash_one((scope, address)),
+            leases: used.leases.iter().map(|lease| hasher.hash_one((scope, lease))).collect(),
+        }
+    }
+}
+
+/// Who has sent a request, and the catalog and keyspace by which it is admitted.
+#[derive(Clone, Copy)]
+pub(super) struct Arrival<'a> {
+    pub(super) requester: &'a Requester,
+    pub(super) origin: Origin,
+    pub(super) view: &'a CatalogView,
+    pub(super) space: &'a Space,
+}
+
 /// What a request counts toward.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RateCharge {
@@ -86,25 +106,26 @@ impl Server {
         })
     }
 
-    /// Applies the policy of the request's keyspace. Returns the cipher for the response if the keyspace is encrypted.
+    /// Applies the policy of the request's keyspace, and updates `properties` if that changes the request. Returns the
+    /// cipher for the response if the keyspace is encrypted.
     pub(super) fn apply_policy(
         &self,
-        caller: &Caller,
-        view: &CatalogView,
-        space: &Space,
+        Arrival { requester, origin, view, space }: Arrival<'_>,
         request: &mut Request,
+        properties: &mut Properties,
         rate_charge: RateCharge,
     ) -> Result<Option<Arc<TenantCipher>>, ServiceError> {
-        let is_exempt = rate_charge == RateCharge::RenewalAllowance || self.is_repeated_read;
-        let Some(policy) = policy_to_apply(view, space, request)? else {
+        let caller = &requester.caller;
+        let is_exempt = rate_charge == RateCharge::RenewalAllowance || origin == Origin::RepeatedRead;
+        let Some(policy) = policy_to_apply(view, space, origin, request)? else {
             return if is_exempt { Ok(None) } else { self.limit_caller(caller, view).map(|()| None) };
         };
         // An etcd snapshot is audited like a native one, which is a write because of its pin.
-        let is_write = requests::is_write(request) || requests::etcd::is_snapshot(request);
+        let is_write = properties.is_write || requests::etcd::is_snapshot(request);
         let adds = requests::adds_data(request, &policy.keyspace);
         let does = requests::audit_name(request);
         let keys = || requests::audit_keys(request);
-        let address = self.client_address;
+        let address = requester.address;
         let used = RequestUsage { address, does, is_write, adds, keys: &keys };
         if is_exempt {
             self.record(caller, view, policy, &Ok(()), &used);
@@ -114,9 +135,11 @@ impl Server {
         // Keys replicated from a primary cluster keep their original expiry.
         if let Some(max_age) = policy.max_age.filter(|_| requests::header(request).link == 0) {
             max_age::limit_age(request, max_age, now_ms())?;
+            *properties = Properties::of(request);
         }
         let Some(cipher) = self.shared.cipher_for(space)? else { return Ok(None) };
         encryption::encrypt(request, &cipher)?;
+        *properties = Properties::of(request);
         Ok(Some(cipher))
     }
 
@@ -125,49 +148,30 @@ impl Server {
         &self,
         permissions: &CallerPermissions,
         keyspace: KeyspaceId,
-        request: &Request,
+        address: Option<IpAddr>,
         used: &LeaseUse<'_>,
     ) -> RateCharge {
         let Some(access) = used.access else { return RateCharge::RateLimits };
         let user = if let CallerPermissions::Bound(principal) = permissions { Some(&**principal) } else { None };
         let allowance = &self.shared.quotas.renewals;
-        match self.allowance_keys(user, keyspace, request, used) {
-            Some(keys) if allowance.take(keys.client, &keys.leases, access, Instant::now()) => {
-                RateCharge::RenewalAllowance
-            }
-            Some(_) | None => RateCharge::RateLimits,
+        let keys = AllowanceKeys::new(user, keyspace, address, used);
+        if allowance.take(keys.client, &keys.leases, access, Instant::now()) {
+            RateCharge::RenewalAllowance
+        } else {
+            RateCharge::RateLimits
         }
     }
 
     /// Records in the renewal allowance whether the leases of a completed request exist. Runs even if no rate limit is
     /// set, so that existing leases are already recorded when an administrator adds one.
-    pub(super) fn note_leases(&self, origin: &QueryOrigin, request: &Request, response: &Response) {
+    pub(super) fn note_leases(&self, sender: &Sender, request: &Request, response: &Response) {
         let Some(used) = LeaseUse::of(request) else { return };
-        let Some(keys) = self.allowance_keys(origin.user.as_deref(), origin.keyspace, request, &used) else { return };
+        let keys = AllowanceKeys::new(sender.user.as_deref(), sender.keyspace, sender.address, &used);
         let allowance = &self.shared.quotas.renewals;
         match used.liveness(response) {
             Liveness::Alive { ttl } => allowance.note_alive(keys.client, &keys.leases, ttl, Instant::now()),
             Liveness::Missing => allowance.note_missing(&keys.leases),
         }
-    }
-
-    /// Returns `None` for a forwarded request.
-    fn allowance_keys(
-        &self,
-        user: Option<&Principal>,
-        keyspace: KeyspaceId,
-        request: &Request,
-        used: &LeaseUse<'_>,
-    ) -> Option<AllowanceKeys> {
-        if requests::header(request).hops > 0 {
-            return None;
-        }
-        let scope = (keyspace.0, user.map(|principal| principal.user.user_id));
-        let hasher = BuildHasherDefault::<DefaultHasher>::default();
-        Some(AllowanceKeys {
-            client: hasher.hash_one((scope, self.client_address)),
-            leases: used.leases.iter().map(|lease| hasher.hash_one((scope, lease))).collect(),
-        })
     }
 
     /// Charges one operation to the rate limits of the caller's API key and user. The key goes first, so that its
@@ -282,17 +286,17 @@ impl Server {
 fn policy_to_apply<'v>(
     view: &'v CatalogView,
     space: &Space,
+    origin: Origin,
     request: &Request,
 ) -> Result<Option<&'v Policy>, ServiceError> {
     if !view.policies().is_any() {
         return Ok(None);
     }
-    let header = requests::header(request);
-    if header.hops == 0 {
+    if origin != Origin::Forwarded {
         return Ok(view.policies().of(space.id.0));
     }
     // The steps of transactions have no identity, and must still be resolved. Older nodes send none, and still check leases.
-    if header.keyspace_identity.is_some()
+    if requests::header(request).keyspace_identity.is_some()
         && let Some(tenant) = view.policies().tenant(space.tenant_id)
     {
         check_not_erased(tenant)?;

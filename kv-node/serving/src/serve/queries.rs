@@ -9,105 +9,89 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kv_node_catalog::access::Principal;
-use kv_node_state::connections::limits::Peer;
 use kv_node_state::observe::activity::observation::{LARGE_VALUE_BYTES, Observation};
 use kv_node_state::observe::activity::queries::describe_client;
-use kv_node_state::security::access::caller::{Caller, CallerPermissions};
+use kv_node_state::security::access::caller::CallerPermissions;
 use kv_proto::ids::KeyspaceId;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::redis_rows::{holds_redis_rows, is_internal};
-use kv_web::RepeatedRead;
-use tonic::Extensions;
 
-use super::{Served, Server};
-use crate::requests::{self, observations};
+use super::{Requester, Served, Server};
+use crate::requests::{self, Origin, observations};
 
-/// The facts from a request's admission that the statistics need when it completes.
-pub(super) struct QueryOrigin {
+/// The sender of an admitted request, with the facts that the statistics need when the request completes.
+pub(super) struct Sender {
+    pub(super) origin: Origin,
     pub(super) user: Option<Arc<Principal>>,
+    pub(super) address: Option<IpAddr>,
+    /// As in [`Requester`].
+    pub(super) connection: Option<u32>,
     pub(super) keyspace: KeyspaceId,
-    pub(super) is_node: bool,
     is_large: bool,
 }
 
-impl QueryOrigin {
+impl Sender {
     #[inline]
     pub(super) fn new(
-        caller: &Caller,
+        requester: &Requester,
+        origin: Origin,
         permissions: CallerPermissions,
         keyspace: KeyspaceId,
         request_bytes: u64,
     ) -> Self {
-        let user = if let CallerPermissions::Bound(principal) = permissions { Some(principal) } else { None };
         Self {
-            user,
+            origin,
+            user: if let CallerPermissions::Bound(principal) = permissions { Some(principal) } else { None },
+            address: requester.address,
+            connection: requester.connection,
             keyspace,
-            is_node: matches!(caller, Caller::Node),
             is_large: request_bytes >= LARGE_VALUE_BYTES as u64,
         }
     }
 }
 
 impl Server {
-    /// Returns a handle whose requests are attributed to the client at `client_address`.
-    #[must_use]
-    pub fn for_client(&self, client_address: Option<IpAddr>) -> Self {
-        Self { client_address, ..self.clone() }
-    }
-
-    /// Like [`Self::for_client`], and also charges the responses to the connection that will read them.
-    #[must_use]
-    pub fn for_connection(&self, extensions: &Extensions) -> Self {
-        let peer = extensions.get();
-        Self {
-            client_address: Peer::ip(peer),
-            reader: Some(peer.map_or(0, Peer::client)),
-            is_repeated_read: extensions.get::<RepeatedRead>().is_some(),
-            ..self.clone()
-        }
-    }
-
     /// Records a successful request if it is noteworthy or sampled, and then hides a scan's cost from users.
     #[inline]
-    pub(super) fn record_query(&self, origin: &QueryOrigin, request: &Request, served: &mut Served, is_sampled: bool) {
+    pub(super) fn record_query(&self, sender: &Sender, request: &Request, served: &mut Served, is_sampled: bool) {
         let Ok((response, _)) = served else { return };
-        if is_sampled || origin.is_large || observations::is_noteworthy(response) {
-            self.record_observations(origin, request, observations::observe(request, response, is_sampled), is_sampled);
-            if let (Response::Scan(page), Some(_)) = (response, &origin.user) {
+        if is_sampled || sender.is_large || observations::is_noteworthy(response) {
+            self.record_observations(sender, request, observations::observe(request, response, is_sampled), is_sampled);
+            if let (Response::Scan(page), Some(_)) = (response, &sender.user) {
                 page.examined = 0;
             }
         }
     }
 
     /// Records a request that failed with `LOCKED`.
-    pub(super) fn record_lock_conflict(&self, origin: &QueryOrigin, request: &Request) {
+    pub(super) fn record_lock_conflict(&self, sender: &Sender, request: &Request) {
         if let Some(conflict) = observations::lock_conflict(request) {
-            self.record_observations(origin, request, std::iter::once(conflict), false);
+            self.record_observations(sender, request, std::iter::once(conflict), false);
         }
     }
 
     #[cold]
     fn record_observations<'r>(
         &self,
-        origin: &QueryOrigin,
+        sender: &Sender,
         request: &Request,
         observed: impl Iterator<Item = Observation<'r>>,
         is_sampled: bool,
     ) {
         let header = requests::header(request);
-        if origin.is_node || header.hops != 0 || header.link != 0 || header.maintenance {
+        if !sender.origin.is_client() || header.link != 0 || header.maintenance {
             return;
         }
         let view = self.shared.view.load();
-        let is_redis = || view.keyspace_by_id(origin.keyspace).is_some_and(holds_redis_rows);
-        let user = origin.user.as_ref().map(|principal| principal.user.name.as_str());
+        let is_redis = || view.keyspace_by_id(sender.keyspace).is_some_and(holds_redis_rows);
+        let user = sender.user.as_ref().map(|principal| principal.user.name.as_str());
         let mut queries = self.shared.activity.queries.lock();
         if is_sampled {
-            queries.count_sample(origin.keyspace);
+            queries.count_sample(sender.keyspace);
         }
         for seen in observed.filter(|seen| !(is_internal(seen.key) && is_redis())) {
-            queries.record(origin.keyspace, &seen, &|| describe_client(user, self.client_address));
+            queries.record(sender.keyspace, &seen, &|| describe_client(user, sender.address));
         }
     }
 }

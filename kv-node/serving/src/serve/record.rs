@@ -16,37 +16,50 @@ use kv_raft::timeline::micros;
 use tokio::time::Instant;
 
 use super::{Served, Server};
-use crate::requests::{self, Keys};
+use crate::requests::{self, Keys, Origin};
 
 impl Server {
     /// Records a completed request, and returns whether it is one of the sampled requests.
     pub(super) fn record_end(
         &self,
         request: &Request,
+        origin: Origin,
         arrived: Instant,
         held_until: Option<Instant>,
         served: &Served,
     ) -> bool {
-        let Some((record, wanted)) = self.count_end(request, arrived, served) else { return false };
-        self.record_more(request, served, record, held_until, wanted);
+        let Some((record, wanted)) = self.count_end(request, origin, arrived, served) else { return false };
+        self.record_more(request, origin, served, record, held_until, wanted);
         wanted.for_heat
     }
 
     /// Records a request that failed admission, and returns its result.
-    pub(super) fn not_admitted(&self, request: &Request, arrived: Instant, error: AccessError) -> Served {
+    pub(super) fn not_admitted(
+        &self,
+        request: &Request,
+        origin: Origin,
+        arrived: Instant,
+        error: AccessError,
+    ) -> Served {
         let is_unchecked = matches!(error, AccessError::Unchecked);
         let served = Err(ServiceError::from(error).into());
         if is_unchecked {
             // Clients that may be unauthenticated must not evict the detailed records of real users.
-            self.count_end(request, arrived, &served);
+            self.count_end(request, origin, arrived, &served);
         } else {
-            self.record_end(request, arrived, None, &served);
+            self.record_end(request, origin, arrived, None, &served);
         }
         served
     }
 
     /// Counts a completed request in the metrics and the activity series. Returns its record if it needs details.
-    fn count_end(&self, request: &Request, arrived: Instant, served: &Served) -> Option<(Record, DetailReasons)> {
+    fn count_end(
+        &self,
+        request: &Request,
+        origin: Origin,
+        arrived: Instant,
+        served: &Served,
+    ) -> Option<(Record, DetailReasons)> {
         if requests::etcd::is_long_poll(request) {
             return None;
         }
@@ -73,7 +86,7 @@ impl Server {
             call: requests::LABELS.get(kind).copied().unwrap_or_default(),
             failure: failure.unwrap_or_default(),
         };
-        let counted = if header.hops == 0 { counted } else { RequestClass::Elsewhere };
+        let counted = if origin == Origin::Forwarded { RequestClass::Elsewhere } else { counted };
         self.shared.activity.note(record, counted, header.trace.is_some()).map(|wanted| (record, wanted))
     }
 
@@ -81,6 +94,7 @@ impl Server {
     fn record_more(
         &self,
         request: &Request,
+        origin: Origin,
         served: &Served,
         mut record: Record,
         held_until: Option<Instant>,
@@ -98,7 +112,7 @@ impl Server {
                 ServiceError::Invalid { .. } | ServiceError::ClusterMismatch { .. } | ServiceError::DeadlineMissing,
             ) => {}
             Err(_) => record.shard = route().map_or(ShardId(0), |(_, shard, _)| shard.id()),
-            Ok(_) if wanted.for_heat && header.hops == 0 => {
+            Ok(_) if wanted.for_heat && origin != Origin::Forwarded => {
                 if let Ok((space, shard, keys)) = route() {
                     let first =
                         if let Keys::Scan { from, .. } = &keys { Some(from.as_ref()) } else { keys.iter().next() };
@@ -125,7 +139,7 @@ impl Server {
                 trace,
                 stages,
                 held_us: held_until.map_or(0, |until| micros(until.into_std() - record.arrived)),
-                is_copy: header.hops != 0,
+                is_copy: origin == Origin::Forwarded,
                 ..DetailedRecord::new(wanted.number, record)
             };
             self.shared.activity.detail(detailed, wanted);

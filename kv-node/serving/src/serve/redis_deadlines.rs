@@ -93,8 +93,7 @@ impl RedisDeadlines {
 
     /// Schedules the heads of a committed batch that publishes a large value, which may expire before a search sees it.
     pub(super) fn add_published(&self, batch: &BatchWriteRequest, cipher: Option<&TenantCipher>, version: u64) {
-        let header = batch.header.as_ref().filter(|header| header.hops == 0);
-        let Some(database) = header.and_then(|header| database(&header.keyspace)) else { return };
+        let Some(database) = batch.header.as_ref().and_then(|header| database(&header.keyspace)) else { return };
         if !batch.conditions.iter().any(|condition| Sort::Owner.matches(&condition.key)) {
             return;
         }

@@ -1,19 +1,19 @@
 //! Lists the shards of a keyspace for clients that route requests themselves.
 
-use kv_node_state::security::access::caller::{Caller, KeyScope, NamedKeyspace};
+use kv_node_state::security::access::caller::{KeyScope, NamedKeyspace};
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::{ListRoutesRequest, ListRoutesResponse, ShardRoute};
 
-use super::Server;
+use super::{Requester, Server};
 use crate::requests::validate;
 
 impl Server {
     /// The shards of a keyspace with their leaders.
     pub fn list_routes(
         &self,
-        caller: &Caller,
+        Requester { caller, address, .. }: &Requester,
         request: &ListRoutesRequest,
         grpc: GrpcTimeout,
     ) -> Result<ListRoutesResponse, ServiceError> {
@@ -26,7 +26,7 @@ impl Server {
         let may =
             |verb| permissions.may_touch(verb, NamedKeyspace { id: space.id.0, name: &keyspace }, &KeyScope::Some);
         may(Verb::Read).or_else(|denied| may(Verb::Write).map_err(|_| denied)).inspect_err(|denied| {
-            let actor = self.shared.actor(caller, self.client_address);
+            let actor = self.shared.actor(caller, *address);
             self.shared.audit_keyspace_denial(&actor, "ListRoutes", &keyspace, denied.clone());
         })?;
         let routes = shards.iter().map(|shard| {

@@ -1,7 +1,7 @@
 //! Executes a request on the local replica when it cannot take the fast path: waits for flow control and locks,
 //! reserves disk space for deletions, and proposes a write again after a reply that asks for it.
 //!
-//! Not here: routing (`serve`); one proposal (`proposal`).
+//! Not here: routing (`serve`); one proposal (`requests`).
 
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -10,11 +10,10 @@ use kv_raft::command::LeaseStatus;
 use kv_raft::replica::ProposeResults;
 use tokio::time::Instant;
 
-use super::proposal::{check_write, propose, response};
 use super::txn::wait::{Waiter, is_locked_out};
 use super::{LocalTarget, Server, pacing};
 use crate::requests::attachments::leases_to_check;
-use crate::requests::{self, Encoding, Keys, PageEncoding, renewals, reserve};
+use crate::requests::{self, Encoding, Keys, PageEncoding, check_write, proposal_response, propose, renewals, reserve};
 
 impl Server {
     /// Executes a request on the local replica, once no transaction blocks it.
@@ -26,7 +25,7 @@ impl Server {
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         let call = self.local(target, deadline);
-        if !requests::is_write(request) {
+        if !target.properties.is_write {
             return requests::read(request, keys, &call).await;
         }
         if let Some(response) = self.accept_heartbeat(request) {
@@ -48,12 +47,12 @@ impl Server {
         let mut reservation = None;
         loop {
             self.wait(target, request, keys, deadline, &mut waiter).await?;
-            let result = if requests::counters::has_adds(request) {
+            let result = if target.properties.has_adds {
                 Box::pin(self.add_to_counters(target.clone(), request, keys.clone(), encoding.leases, deadline)).await
             } else {
                 let answers = ProposeResults::default();
                 propose(&call, request, keys, encoding, answers.slot(0))?;
-                response(&call, request, answers.only().await)
+                proposal_response(&call, request, answers.only().await)
             };
             match result {
                 // Another transaction locked a key after the wait, another write outdated a patch, or the write

@@ -3,7 +3,6 @@
 //! Not here: request logic (`serve`, `watch`).
 
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -14,7 +13,6 @@ use kv_node_base::panics;
 use kv_node_base::time::now_ms;
 use kv_node_listeners::receipts::Receipts;
 use kv_node_listeners::streaming::{self, Messages};
-use kv_node_state::connections::limits::Peer;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
@@ -44,7 +42,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::pipeline::{self, MESSAGES_UNSENT, ReplyStream, Serve, StreamLimits};
 use crate::requests;
 use crate::requests::validate;
-use crate::serve::{PendingCall, RequestFuture, Served, Server, Write};
+use crate::serve::{PendingCall, RequestFuture, Requester, Served, Server, Write};
 use crate::watch::{self, Feeds};
 
 /// The response header of a `Pipeline` stream that identifies the user whose sessions its writes belong to; 0 without a
@@ -84,16 +82,6 @@ fn grpc_timeout<T>(request: &Request<T>) -> GrpcTimeout {
     validate::grpc_timeout(request.metadata().get("grpc-timeout").map(|value| value.as_encoded_bytes()))
 }
 
-/// Returns the caller that the authentication middleware identified.
-fn caller<T>(request: &Request<T>) -> Caller {
-    request.extensions().get().cloned().unwrap_or_default()
-}
-
-/// Returns the IP address of the client's connection.
-pub(crate) fn client_address<T>(request: &Request<T>) -> Option<IpAddr> {
-    request.extensions().get::<Peer>().map(|peer| peer.address.ip())
-}
-
 /// Unwraps a request, copying its W3C `traceparent` into its header.
 fn traced(request: Request<Call>) -> Call {
     let (metadata, _, mut call) = request.into_parts();
@@ -114,9 +102,8 @@ fn mismatched() -> Status {
 macro_rules! answer {
     ($api:ident, $request:ident, $kind:ident) => {{
         let grpc = grpc_timeout(&$request);
-        let caller = caller(&$request);
-        let server = $api.server.for_connection($request.extensions());
-        match server.call(&caller, traced($request.map(Call::$kind)), grpc).await? {
+        let requester = Requester::of_grpc($request.extensions());
+        match $api.server.call(&requester, traced($request.map(Call::$kind)), grpc).await? {
             (Reply::$kind(response), charge) => {
                 let mut response = Response::new(response);
                 // `unsent` releases the charge once the response is sent.
@@ -199,13 +186,12 @@ impl KvService for KvApi {
         request: Request<ScanStreamRequest>,
     ) -> Result<Response<Self::ScanStreamStream>, Status> {
         let grpc = grpc_timeout(&request);
-        let caller = caller(&request);
-        let server = self.server.for_connection(request.extensions());
+        let requester = Requester::of_grpc(request.extensions());
         let request = request.into_inner();
         requests::scan::check_stream(&request, self.server.shared().cluster_id(), grpc)?;
         let first = Pages {
-            server,
-            caller,
+            server: self.server.clone(),
+            requester,
             scan: request.scan.unwrap_or_default(),
             left: if request.limit == 0 { u64::MAX } else { request.limit },
             grpc,
@@ -237,8 +223,8 @@ impl KvService for KvApi {
 
     async fn list_routes(&self, request: Request<ListRoutesRequest>) -> Result<Response<ListRoutesResponse>, Status> {
         let grpc = grpc_timeout(&request);
-        let server = self.server.for_client(client_address(&request));
-        Ok(Response::new(server.list_routes(&caller(&request), request.get_ref(), grpc)?))
+        let requester = Requester::of_grpc(request.extensions());
+        Ok(Response::new(self.server.list_routes(&requester, request.get_ref(), grpc)?))
     }
 }
 
@@ -247,12 +233,13 @@ impl KvApi {
         &self,
         request: Request<Messages<PipelineRequest>>,
     ) -> Result<Response<Messages<PipelineResponse>>, Status> {
-        let caller = caller(&request);
-        let address = client_address(&request);
-        let anonymous_stream = address
-            .filter(|_| caller == Caller::Anonymous)
+        let requester = Requester::of_grpc(request.extensions());
+        let caller = &requester.caller;
+        let anonymous_stream = requester
+            .address
+            .filter(|_| *caller == Caller::Anonymous)
             .map(|address| self.server.shared().anonymous_clients.open(address));
-        let counted = self.server.shared().count_connection(&caller)?;
+        let counted = self.server.shared().count_connection(caller)?;
         let user_id = match caller.permissions(self.server.shared().view.load().access(), now_ms) {
             Ok(CallerPermissions::Bound(principal)) => Some(principal.user.user_id),
             Ok(CallerPermissions::Free) => Some(0),
@@ -262,14 +249,14 @@ impl KvApi {
         if let Some(receipts) = request.extensions().get::<Arc<Receipts>>() {
             receipts.subscribe(&outbound);
         }
-        let server = self.server.for_connection(request.extensions());
+        let server = self.server.clone();
         let inbound = request.into_inner();
         let limits = self.limits;
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
             let metrics = server.metrics();
             metrics.streams.inc();
-            let calls = StreamCalls { server: &server, caller, answers: ProposeResults::default() };
+            let calls = StreamCalls { server: &server, requester, answers: ProposeResults::default() };
             // Boxed, or the task of every idle client would store this future several times.
             let stream = Box::pin(pipeline::run(inbound, outbound.clone(), calls, limits, metrics, stop));
             if let Err(panicked) = contain_future(Scope::Request, stream).await {
@@ -291,10 +278,9 @@ impl KvApi {
         &self,
         request: Request<Messages<WatchRequest>>,
     ) -> Result<Response<Messages<WatchResponse>>, Status> {
-        let caller = caller(&request);
-        let counted = self.server.shared().count_connection(&caller)?;
-        let address = client_address(&request);
-        let (out, messages) = self.feeds.outbox(request.extensions().get::<Peer>().map_or(0, Peer::client));
+        let requester = Requester::of_grpc(request.extensions());
+        let counted = self.server.shared().count_connection(&requester.caller)?;
+        let (out, messages) = self.feeds.outbox(requester.connection.unwrap_or(0));
         let feeds = Arc::clone(&self.feeds);
         // A request that cannot be read ends the stream, and the client learns why.
         let (unreadable, failure) = mpsc::channel(1);
@@ -304,7 +290,7 @@ impl KvApi {
             }
         });
         self.tasks.spawn(async move {
-            let _ = contain_future(Scope::Request, watch::stream::run(feeds, caller, address, requests, out)).await;
+            let _ = contain_future(Scope::Request, watch::stream::run(feeds, requester, requests, out)).await;
             drop(counted);
         });
         Ok(Response::new(Box::pin(messages.map(Ok).chain(ReceiverStream::new(failure)))))
@@ -354,7 +340,7 @@ impl Service<http::Request<Body>> for KvRoutes {
 /// The calls of one pipelined stream.
 struct StreamCalls<'a> {
     server: &'a Server,
-    caller: Caller,
+    requester: Requester,
     answers: ProposeResults,
 }
 
@@ -364,7 +350,7 @@ impl<'a> Serve for StreamCalls<'a> {
     type RequestFuture = RequestFuture<'a>;
 
     fn begin(&self, request: Box<Call>, number: usize) -> ControlFlow<Served, PendingCall<Write, Self::RequestFuture>> {
-        self.server.begin(&self.caller, request, GrpcTimeout::Absent, self.answers.slot(number))
+        self.server.begin(&self.requester, request, GrpcTimeout::Absent, self.answers.slot(number))
     }
 
     fn poll_answers(&mut self, context: &mut Context<'_>) -> Poll<Vec<(usize, ProposeResult)>> {
@@ -379,7 +365,7 @@ impl<'a> Serve for StreamCalls<'a> {
 /// A streamed scan between two pages.
 struct Pages {
     server: Server,
-    caller: Caller,
+    requester: Requester,
     scan: ScanRequest,
     left: u64,
     grpc: GrpcTimeout,
@@ -391,7 +377,7 @@ impl Pages {
         let left = i32::try_from(self.left).unwrap_or(i32::MAX);
         let mut request = self.scan.clone();
         request.page_size = request.page_size.min(left);
-        let (Reply::Scan(mut page), charge) = self.server.call(&self.caller, Call::Scan(request), self.grpc).await?
+        let (Reply::Scan(mut page), charge) = self.server.call(&self.requester, Call::Scan(request), self.grpc).await?
         else {
             return Err(mismatched());
         };

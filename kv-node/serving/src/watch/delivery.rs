@@ -185,11 +185,7 @@ impl Watcher {
 
     /// Returns the cipher if values must be decrypted. A forwarding node receives them encrypted.
     fn cipher(&self) -> Result<Option<Arc<TenantCipher>>, ServiceError> {
-        if self.options.keys_only || self.header.hops > 0 {
-            Ok(None)
-        } else {
-            self.feeds.shared.cipher_for(&self.space)
-        }
+        if self.options.keys_only || self.is_relayed() { Ok(None) } else { self.feeds.shared.cipher_for(&self.space) }
     }
 
     fn to_pb(

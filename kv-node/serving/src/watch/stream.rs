@@ -3,7 +3,6 @@
 //! Invariants: a failing watch does not affect the others; all watches end with the stream.
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -12,7 +11,6 @@ use futures::{Stream, StreamExt as _};
 use kv_node_base::panics;
 use kv_node_base::refusals::refused;
 use kv_node_state::errors::overloaded;
-use kv_node_state::security::access::caller::Caller;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
@@ -38,8 +36,10 @@ use super::outbox::Outbox;
 use super::part::ResumePoints;
 use super::watcher::{self, WatchOptions, Watcher, span};
 use super::{Feeds, marker};
+use crate::requests::Origin;
 use crate::requests::local::check_level;
 use crate::requests::validate::{Violations, header_of};
+use crate::serve::Requester;
 
 /// Maximum number of watches per stream.
 const WATCHES_MAX: usize = 16_384;
@@ -87,8 +87,7 @@ fn check_selector(selector: &KeySelector, violations: &mut Violations) {
 /// Serves the watches of a stream until the client closes it, or `stop`.
 pub async fn run(
     feeds: Arc<Feeds>,
-    caller: Caller,
-    address: Option<IpAddr>,
+    requester: Requester,
     requests: impl Stream<Item = Result<WatchRequest, Status>>,
     out: Arc<Outbox>,
 ) {
@@ -103,7 +102,7 @@ pub async fn run(
         let Some(Ok(WatchRequest { watch_id, request })) = next else { break };
         let begun = match request {
             Some(Request::Start(start)) => {
-                contain(Scope::Request, || begin(&feeds, &caller, address, watch_id, start, &out, &running))
+                contain(Scope::Request, || begin(&feeds, &requester, watch_id, start, &out, &running))
                     .unwrap_or_else(|panicked| Err(panics::error(panicked).into()))
             }
             Some(Request::Stop(_)) => {
@@ -124,8 +123,7 @@ fn ended(watch_id: u64, error: &Explained) -> WatchResponse {
 
 fn begin(
     feeds: &Arc<Feeds>,
-    caller: &Caller,
-    address: Option<IpAddr>,
+    requester: &Requester,
     id: u64,
     start: StartWatch,
     out: &Arc<Outbox>,
@@ -137,9 +135,9 @@ fn begin(
     let committed_after = marker::committed_after(&after).unwrap_or(Timestamp(after_timestamp));
     let options = WatchOptions { keys_only, previous, puts: !without_puts, deletes: !without_deletes, committed_after };
     let mut header = header_of(&header).clone();
-    if *caller != Caller::Node && shared.view.load().access().is_required() {
-        header.hops = 0;
-    }
+    let origin = requester.origin_of(&header, &shared.view.load());
+    origin.clear_privileged_header(&mut header);
+    let is_relayed = origin == Origin::Forwarded;
     let selector = selector_of(keys);
     let mut violations = Violations::default();
     check_selector(&selector, &mut violations);
@@ -151,7 +149,7 @@ fn begin(
         violations.add("start.without_deletes", "cannot be combined with without_puts");
     }
     // A forwarding node names the key range in `after`, and sends no marker.
-    let starts_at_timestamp = after_timestamp != 0 && header.hops == 0;
+    let starts_at_timestamp = after_timestamp != 0 && !is_relayed;
     if starts_at_timestamp && !after.is_empty() {
         violations.add("start.after_timestamp", "cannot be combined with after: send only the position to resume");
     }
@@ -164,7 +162,7 @@ fn begin(
     });
     // A forwarding node of the predecessor shows that its cluster still runs.
     if let Ok((_, keyspace)) = &found
-        && header.hops == 0
+        && !is_relayed
         && !after.is_empty()
     {
         marker::check_predecessor(&header.cluster_id, keyspace)?;
@@ -188,9 +186,9 @@ fn begin(
         return Err(ServiceError::invalid("start.previous", why).into());
     }
     // A node that forwards a watch has checked the position itself.
-    let after = if header.hops == 0 { marker::accept(after, shared.cluster_id(), keyspace)? } else { after };
+    let after = if is_relayed { after } else { marker::accept(after, shared.cluster_id(), keyspace)? };
     let after = decode_position(after).ok_or_else(|| ServiceError::invalid("start.after", "holds an empty range"))?;
-    let whole = if header.hops == 0 { span(&space, &selector) } else { keys::keyspace_range(space.id) };
+    let whole = if is_relayed { keys::keyspace_range(space.id) } else { span(&space, &selector) };
     let from = watcher::begin(&space, &selector, known, &after);
     let is_lost = from.is_empty() && !watcher::begin(&space, &selector, known, &Positions::default()).is_empty();
     if is_lost || after.iter().any(|(range, _): (&KeyRange, _)| !whole.covers(range)) {
@@ -201,11 +199,12 @@ fn begin(
     let watcher = Watcher {
         id,
         feeds: Arc::clone(feeds),
-        caller: caller.clone(),
-        address,
+        caller: requester.caller.clone(),
+        origin,
+        address: requester.address,
         is_audited: AtomicBool::new(false),
         // A watch without keys has an empty position.
-        needs_marker: AtomicBool::new(header.hops == 0 && !from.is_empty()),
+        needs_marker: AtomicBool::new(!is_relayed && !from.is_empty()),
         header,
         space,
         selector,

@@ -55,6 +55,7 @@ use super::marker::{self, FIRST_POSITION};
 use super::outbox::{Lane, Outbox, Turn};
 use super::part::{PART_BYTES, Remote, ResumePoints, Source, WatchPart};
 use super::relay_memory::RelayMemory;
+use crate::requests::Origin;
 use crate::requests::scan::ranges::below;
 
 /// Timeout for opening a part, long enough for a shard to replace a lost leader.
@@ -106,6 +107,7 @@ pub(super) struct Watcher {
     pub(super) id: u64,
     pub(super) feeds: Arc<Feeds>,
     pub(super) caller: Caller,
+    pub(super) origin: Origin,
     /// The client's address, for the audit log.
     pub(super) address: Option<IpAddr>,
     /// Whether the audit log has this watch. Cleared while the keyspace does not audit reads.
@@ -155,6 +157,11 @@ pub(super) fn begin(space: &Space, selector: &KeySelector, slots: Option<Slots>,
 }
 
 impl Watcher {
+    /// Returns whether another node relays this watch to its client.
+    pub(super) fn is_relayed(&self) -> bool {
+        self.origin == Origin::Forwarded
+    }
+
     /// Checks that the keyspace still exists and that the caller may read the watched keys, and audits that.
     pub(super) fn check(&self) -> Result<(), Explained> {
         let view = self.feeds.shared.view.load();
@@ -175,7 +182,7 @@ impl Watcher {
             .may_touch(Verb::Read, NamedKeyspace { id: space.id.0, name }, &reach)
             .map_err(|error| self.deny(error))?;
         self.audit(&view);
-        if self.header.hops == 0 {
+        if !self.is_relayed() {
             return keyspace.map_or(Ok(()), |keyspace| marker::check_generation(self.space.generation, keyspace));
         }
         // A node that forwards a watch ends it by its own catalog. It may have missed a forced recovery, and have accepted
@@ -189,7 +196,7 @@ impl Watcher {
 
     /// Records a client's watch when it starts, or when its keyspace begins to audit reads.
     fn audit(&self, view: &CatalogView) {
-        let is_of_client = self.header.hops == 0 && self.caller != Caller::Node;
+        let is_of_client = self.origin.is_client();
         let policy = view.policies().auditing_reads(self.space.id.0).filter(|_| is_of_client);
         if !self.is_audited.swap(policy.is_some(), Ordering::Relaxed)
             && let Some(policy) = policy
@@ -328,7 +335,7 @@ impl Watcher {
                     let shared = &self.feeds.shared;
                     let is_gone = shared.routing(&shared.view.load()).confirm(&self.space, &self.header).is_err();
                     // A forwarding node does its own retries.
-                    if Instant::now() >= until || self.header.hops > 0 || is_gone {
+                    if Instant::now() >= until || self.is_relayed() || is_gone {
                         return Err(error);
                     }
                     if matches!(error, ServiceError::PositionCollected { .. }) && compacted_nodes < OTHERS_MAX {
@@ -365,9 +372,9 @@ impl Watcher {
         others.sort_by_cached_key(|(node, _)| (!shared.locator.is_up(*node), Some(*node) != leader));
         // Try this node first, then the others in rotation. A forwarded watch is never forwarded again.
         let own = usize::from(replica.is_some());
-        let turn = if self.header.hops > 0 { 0 } else { tries.checked_rem(others.len() + own).unwrap_or(0) };
+        let turn = if self.is_relayed() { 0 } else { tries.checked_rem(others.len() + own).unwrap_or(0) };
         let Some(replica) = replica.filter(|_| turn == 0) else {
-            let other = others.get(turn - own).filter(|_| self.header.hops == 0);
+            let other = others.get(turn - own).filter(|_| !self.is_relayed());
             let (_, address) = other.ok_or_else(|| no_leader(shard))?;
             return self.open_remote(shard, address, range, position).await;
         };

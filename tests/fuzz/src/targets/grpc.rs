@@ -63,7 +63,7 @@ fn request(input: &[u8]) -> Option<()> {
     let request = pb::PipelineCall::decode(call).ok()?.request?;
     let timeout = requests::check(&request, "", validate::grpc_timeout(Some(timeout))).ok()?;
     assert!(timeout.as_millis() <= kv_proto::limits::TIMEOUT_MS_MAX.into());
-    assert!(requests::level(&request) <= kv_proto::levels::NEWEST);
+    assert!(requests::Properties::of(&request).level <= kv_proto::levels::NEWEST);
     Some(())
 }
 

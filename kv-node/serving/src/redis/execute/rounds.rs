@@ -17,7 +17,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::contention::redis_rounds::{AttemptPlan, JobDeadline, RetryStep, RoundFailure, RoundRetry, WriteMode};
 use futures::FutureExt as _;
 use kv_node_base::refusals::not_ready;
 use kv_node_state::errors::{deadline, internal, locked, overloaded};
@@ -39,6 +38,7 @@ use super::rows::{LocalReplica, RowReader};
 use super::threads::guard;
 use super::validation::{RowSources, validate, validate_absences};
 use super::{Executor, JobResponses};
+use crate::contention::redis_rounds::{AttemptPlan, JobDeadline, RetryStep, RoundFailure, RoundRetry, WriteMode};
 use crate::redis::database::Database;
 use crate::redis::{COMMAND_TIMEOUT, stopping, unknown};
 

@@ -11,7 +11,6 @@
 
 use std::time::Duration;
 
-use crate::contention::redis_rounds::RoundFailure;
 use bytes::Bytes;
 use futures::future::{self, try_join_all};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -25,6 +24,7 @@ use kv_values::rows::{Batch, Fence, is_script};
 use tokio::time::{timeout, timeout_at};
 
 use super::rows::{LocalReplica, READ_TIMEOUT, READS_AT_ONCE};
+use crate::contention::redis_rounds::RoundFailure;
 use crate::redis::database::Database;
 
 /// The replicas from which a round read its rows.

@@ -13,7 +13,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::contention::coordinator_queue::{Contended, CoordinatorTicket, Priority};
 use futures::future::join_all;
 use kv_node_state::errors::{cause, deadline as late, internal, no_time, range_changed, yielded};
 use kv_node_state::router::Space;
@@ -34,6 +33,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::protocol::{self, Participants as _, Resolution, Vote};
 use super::reference::TransactionRef;
+use crate::contention::coordinator_queue::{Contended, CoordinatorTicket, Priority};
 use crate::requests::parts::{TransactionPart, Verdict, parts, parts_of_snapshot, response};
 use crate::requests::{self, counters};
 use crate::serve::{RouteStep, Server};
@@ -89,7 +89,10 @@ impl Server {
                 Err(ServiceError::StaleRoute { .. }) if Instant::now() < deadline => {
                     sleep(STALE_ROUTE_BACKOFF).await;
                     // A merge may have put all keys in one shard.
-                    if !matches!(self.step(request, space, &[], true), Ok(RouteStep::MultiShard)) {
+                    if !matches!(
+                        self.step(request, requests::Properties::of(request), space, &[], true),
+                        Ok(RouteStep::MultiShard)
+                    ) {
                         return Box::pin(self.execute(request, space, deadline)).await;
                     }
                 }

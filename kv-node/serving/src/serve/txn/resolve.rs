@@ -9,7 +9,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::contention::coordinator_queue::CoordinatorQueue;
 use kv_client::latest::Lane;
 use kv_node_base::log;
 use kv_proto::errors::ServiceError;
@@ -27,6 +26,7 @@ use tokio_util::task::TaskTracker;
 use super::heartbeats::Heartbeats;
 use super::protocol::{self, Participants, Resolution, Vote};
 use super::reference::TransactionRef;
+use crate::contention::coordinator_queue::CoordinatorQueue;
 use crate::serve::Server;
 
 /// Interval at which a leader polls for abandoned transactions.

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_node_state::errors::{internal, no_time, outcome_unknown, yielded};
-use kv_node_state::security::access::caller::Caller;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ClientId;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -29,9 +28,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::coordinator::{after_all_votes, after_one_vote};
 use super::protocol::{Participants as _, Resolution, abort_error};
 use super::reference::{TransactionRef, shard_of};
-use crate::requests::{self, validate};
-use crate::serve::Server;
-use crate::serve::policy::RateCharge;
+use crate::requests::{self, Origin, Properties, validate};
+use crate::serve::policy::{Arrival, RateCharge};
+use crate::serve::{Requester, Server};
 
 /// How often a transaction starts if it is aborted by an older transaction, a split or a merge.
 const ATTEMPTS_MAX: u32 = 6;
@@ -115,10 +114,12 @@ impl Server {
         let now = self.shared.clock.stamp().ok_or_else(no_time)?;
         let attempt = self.names_attempts().then(|| Attempt::starting(now, 0));
         let transaction = TransactionRef::staged(ClientId(rand::random()), attempt, shards);
+        let arrival = Arrival { requester: &Requester::NODE, origin: Origin::Internal, view: &view, space: &space };
         let mut prepares = Vec::with_capacity(parts.len());
         for (mut step, (_, part)) in transaction.steps(TransactionStep::Prepare).zip(parts) {
             let mut part = Request::BatchWrite(part);
-            self.apply_policy(&Caller::Node, &view, &space, &mut part, RateCharge::RateLimits)?;
+            let mut properties = Properties::of(&part);
+            self.apply_policy(arrival, &mut part, &mut properties, RateCharge::RateLimits)?;
             requests::check(&part, self.shared.cluster_id(), validate::grpc_timeout(None))?;
             let Request::BatchWrite(BatchWriteRequest { conditions, operations, .. }) = part else {
                 return Err(internal("a policy changed the kind of a request", Outcome::NotApplied));

@@ -16,11 +16,6 @@
 use std::time::Duration;
 use std::{iter, mem};
 
-use crate::contention::lock_queue::{LockTicket, ReadSet, TransactionAge};
-use crate::contention::lock_wait::{
-    Claim, Holders, LockWait, Observation, OlderWaiter, STALL_TIMEOUT, Step, WaitingWrite, Wakeup, WriteKind,
-};
-use crate::contention::reservations::RESERVATION_TTL;
 use bytes::Bytes;
 use kv_node_state::errors;
 use kv_proto::errors::ServiceError;
@@ -37,7 +32,12 @@ use kv_raft::transaction::{UnresolvedTransaction, is_staged};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::heartbeats::is_heartbeat;
-use crate::requests::{self, Keys, counters, validate};
+use crate::contention::lock_queue::{LockTicket, ReadSet, TransactionAge};
+use crate::contention::lock_wait::{
+    Claim, Holders, LockWait, Observation, OlderWaiter, STALL_TIMEOUT, Step, WaitingWrite, Wakeup, WriteKind,
+};
+use crate::contention::reservations::RESERVATION_TTL;
+use crate::requests::{self, Keys, validate};
 use crate::serve::{LocalTarget, Server, pacing};
 
 /// Maximum time that a write waits for other transactions' reservations.
@@ -91,7 +91,7 @@ impl Server {
         if !target.replica.is_unlocked() || self.must_yield(target, request, keys) {
             let write = WaitingWrite {
                 kind: kind(request),
-                has_adds: counters::has_adds(request),
+                has_adds: target.properties.has_adds,
                 deadline,
                 round_trip: self.shared.host.context().transport().farthest(),
             };
