@@ -13,6 +13,7 @@ pub mod full_disk;
 mod ports;
 pub mod recover;
 pub mod ownership;
+mod web;
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -196,7 +197,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
         tracing::warn!("{why}");
         readiness.set("files", Check::Warned(why));
     }
-    let status = Arc::new(Status::new(Arc::clone(&telemetry), Arc::clone(&readiness)));
+    let status = Arc::new(Status::new(Arc::clone(&telemetry), Arc::clone(&readiness), web::render_error));
     let admission = Arc::new(Admission::new(config.requests_max, config.memory().account()));
     let cancel = CancellationToken::new();
     let keyring = Arc::new(Keyring::open(&config)?);
@@ -242,7 +243,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     redis.start(&grpc, redis_ports, port);
     let etcd = EtcdPorts::start(&server, &grpc, etcd_ports, port);
     drop(server);
-    status.started(Arc::clone(&shared), &grpc);
+    status.started(Arc::clone(&shared), &grpc, web::create);
     monitors::spawn(&node, keyring, &watchers, &serving, &cancel);
     watchers.spawn_boxed(supervise("consumer monitor", Arc::clone(&shared), serving.clone(), consumers::follow));
     watchers.spawn_boxed(supervise("standby monitor", Arc::clone(&shared), serving.clone(), standbys::follow));

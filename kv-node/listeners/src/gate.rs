@@ -14,6 +14,7 @@ use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kv_net::http::ActionAttempt;
 use kv_net::tls::authority::Holder;
 use kv_node_base::time::now_ms;
 use kv_node_state::connections::limits::Peer;
@@ -106,7 +107,7 @@ fn note_if_anonymous(shared: &NodeShared, caller: &Caller, peer: Option<&Peer>, 
 /// browser can send its token. Refusing it is no security event: no credential was wrong, and no action was attempted.
 fn is_login_check(request: &Request) -> bool {
     #[cfg(not(feature = "sim"))]
-    if request.extensions().get::<kv_web::ActionAttempt>().is_some() {
+    if request.extensions().get::<ActionAttempt>().is_some() {
         return false;
     }
     request.uri().path() == GetCallerRequest::PATH && is_anonymous(request)

@@ -23,6 +23,9 @@ use axum::http::header::{ACCEPT, CONNECTION, CONTENT_TYPE, VARY};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use futures::future::BoxFuture;
+use kv_memory::Account;
+use kv_net::http::OriginRefusal;
 use kv_net::tls::acceptor::Acceptor;
 use kv_node_base::refusals::not_ready;
 use kv_node_base::time::now_ms;
@@ -35,10 +38,9 @@ use kv_node_state::observe::readiness::{Check, Readiness};
 use kv_node_state::security::access::caller::Caller;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::Verb;
-use kv_web::{OriginRefusal, Problem, Web};
 use tokio::net::TcpListener;
 
-use self::bridge::Bridge;
+pub use self::bridge::Bridge;
 use self::connections::{ConnectionHandle, LimitedListener};
 use self::exposition::Format;
 use super::grpc::GrpcListener;
@@ -51,28 +53,49 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// release their permits.
 const CONNECTION_LIFE: Duration = Duration::from_secs(30);
 
+/// REST and the console. The program supplies them, so that an edit of a page does not recompile the request path.
+pub trait WebService: Send + Sync {
+    /// Handles a request. Its extensions are passed along with each gRPC call to the node.
+    fn answer(&self, request: Request) -> BoxFuture<'_, Response>;
+}
+
+/// Creates the web service of a started node, which charges bodies to the account.
+pub type WebFactory = fn(Bridge, Account) -> Box<dyn WebService>;
+
+/// Renders an error of the listener as the web service renders its own, also while the node does not serve.
+pub type ErrorRenderer = fn(ServiceError) -> Response;
+
+/// The web service of a node that serves requests, with the limits of its connections.
+struct RunningWeb {
+    service: Box<dyn WebService>,
+    limits: Arc<ConnectionLimiter>,
+    memory: Account,
+}
+
 /// The node state behind the HTTP endpoints.
 pub struct Status {
     telemetry: Arc<Telemetry>,
     readiness: Arc<Readiness>,
     node: OnceLock<Arc<NodeShared>>,
     /// Set only while the node serves requests.
-    web: ArcSwapOption<(Web, Arc<ConnectionLimiter>)>,
+    web: ArcSwapOption<RunningWeb>,
+    render_error: ErrorRenderer,
 }
 
 impl Status {
     /// Creates the state of a node that has not started yet.
     #[must_use]
-    pub fn new(telemetry: Arc<Telemetry>, readiness: Arc<Readiness>) -> Self {
-        Self { telemetry, readiness, node: OnceLock::new(), web: ArcSwapOption::empty() }
+    pub fn new(telemetry: Arc<Telemetry>, readiness: Arc<Readiness>, render_error: ErrorRenderer) -> Self {
+        Self { telemetry, readiness, node: OnceLock::new(), web: ArcSwapOption::empty(), render_error }
     }
 
     /// Marks the node as started, and enables REST and the console.
-    pub fn started(&self, node: Arc<NodeShared>, grpc: &GrpcListener) {
+    pub fn started(&self, node: Arc<NodeShared>, grpc: &GrpcListener, create_web: WebFactory) {
         let bridge =
             Bridge { routes: grpc.routes.clone(), shared: Arc::clone(&node), telemetry: Arc::clone(&self.telemetry) };
-        let web = Web::new(Arc::new(bridge), node.admission.memory().clone());
-        self.web.store(Some(Arc::new((web, Arc::clone(&grpc.limits)))));
+        let memory = node.admission.memory().clone();
+        let service = create_web(bridge, memory.clone());
+        self.web.store(Some(Arc::new(RunningWeb { service, limits: Arc::clone(&grpc.limits), memory })));
         assert!(self.node.set(node).is_ok(), "a node starts once");
     }
 }
@@ -100,7 +123,7 @@ impl Http {
             .route("/livez", get(async || "ok\n"))
             .route("/readyz", get(readyz))
             .fallback(web)
-            .layer(axum::middleware::from_fn(contain::respond))
+            .layer(axum::middleware::from_fn_with_state(status.render_error, contain::respond))
             .with_state(Arc::clone(&status));
         let listener = LimitedListener::new(listener, tls, connections_max, life);
         let routes = routes.into_make_service_with_connect_info::<ConnectionHandle>();
@@ -140,7 +163,7 @@ async fn web(
     {
         return StatusCode::NOT_FOUND.into_response();
     }
-    let refuse = |error| ([(CONNECTION, "close")], Problem::from(error)).into_response();
+    let refuse = |error| ([(CONNECTION, "close")], (status.render_error)(error)).into_response();
     let address = from.address.ip();
     let audit_denial = |reason: String| {
         if let Some(node) = status.node.get() {
@@ -162,15 +185,15 @@ async fn web(
         audit_denial(denial.to_string());
         return refuse(denial);
     }
-    let (web, limits) = &*serving;
+    let RunningWeb { service, limits, memory } = &*serving;
     let peer = from.client(limits);
     if peer.permit.is_overflow() && is_data_path(request.uri().path()) {
         return refuse(overloaded("connections_max"));
     }
     request.extensions_mut().clear();
     request.extensions_mut().insert(peer);
-    request.extensions_mut().insert(from.unsent_bytes(web.memory()));
-    let mut response = web.answer(request).await;
+    request.extensions_mut().insert(from.unsent_bytes(memory));
+    let mut response = service.answer(request).await;
     if let Some(OriginRefusal(reason)) = response.extensions_mut().remove::<OriginRefusal>() {
         audit_denial(reason);
     }
@@ -264,6 +287,10 @@ mod tests {
 
     use super::*;
 
+    fn status() -> Arc<Status> {
+        Arc::new(Status::new(Arc::default(), Arc::default(), |error| error.to_string().into_response()))
+    }
+
     async fn ask(address: SocketAddr, path: &str) -> String {
         try_ask(address, path).await.unwrap()
     }
@@ -281,7 +308,7 @@ mod tests {
     async fn a_node_that_has_not_started_lives_but_is_not_ready() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let http = Http::start(listener, Arc::new(Status::new(Arc::default(), Arc::default())), Arc::default(), 8);
+        let http = Http::start(listener, status(), Arc::default(), 8);
         assert!(ask(address, "/livez").await.starts_with("HTTP/1.1 200"));
         let ready = ask(address, "/readyz").await;
         assert!(ready.starts_with("HTTP/1.1 503") && ready.contains("[-] listener"), "{ready}");
@@ -294,8 +321,7 @@ mod tests {
     async fn silent_connections_do_not_block_other_clients() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let status = Arc::new(Status::new(Arc::default(), Arc::default()));
-        let http = Http::serve(listener, Arc::default(), status, 8, Duration::from_secs(3600));
+        let http = Http::serve(listener, Arc::default(), status(), 8, Duration::from_secs(3600));
         let mut silent = Vec::new();
         for _ in 0..12 {
             silent.push(TcpStream::connect(address).await.unwrap());
@@ -310,8 +336,7 @@ mod tests {
     async fn a_silent_connection_is_closed_at_its_maximum_age() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut silent = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let status = Arc::new(Status::new(Arc::default(), Arc::default()));
-        let http = Http::serve(listener, Arc::default(), status, 8, Duration::from_millis(100));
+        let http = Http::serve(listener, Arc::default(), status(), 8, Duration::from_millis(100));
         let read = tokio::time::timeout(kv_tier::HANG_TIMEOUT, silent.read(&mut [0])).await.unwrap();
         assert_eq!(read.unwrap(), 0);
         http.close().await;

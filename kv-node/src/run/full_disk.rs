@@ -22,7 +22,7 @@ use kv_raft::disk_space;
 use rustix::io::Errno;
 
 use crate::run::ports::listen;
-use crate::run::{RunError, Signals};
+use crate::run::{RunError, Signals, web};
 
 /// Free space needed for a restart, which writes files of its own and then replays the log.
 const RESTART_FREE_BYTES: u64 = 64 << 20;
@@ -64,7 +64,7 @@ pub async fn wait(config: &Config, why: &str) -> Result<bool, RunError> {
     let readiness = Arc::new(Readiness::default());
     let full = format!("the disk is full: free space, but delete nothing in {directory}");
     readiness.set("disk", Check::Failed(full));
-    let status = Arc::new(Status::new(Arc::default(), readiness));
+    let status = Arc::new(Status::new(Arc::default(), readiness, web::render_error));
     let http = Http::start(listen(config.http_listen).await?, status, Arc::default(), OpenFiles::of_process().probes);
     let began = Instant::now();
     let free_space = async {

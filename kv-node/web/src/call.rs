@@ -20,6 +20,7 @@ use futures::stream::BoxStream;
 use kv_client::Trace;
 use kv_client::latest::{LocalRetry, RetryPolicy, WriteSequencer};
 use kv_memory::{Account, Charge, Class, Owner};
+use kv_net::http::RepeatedRead;
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::pb::etcd::shard;
 use kv_proto::pb::v1::{
@@ -100,15 +101,6 @@ pub(crate) struct DeferredBody {
     /// Returns the body.
     pub(crate) encode: Arc<dyn Fn() -> Bytes + Send + Sync>,
 }
-
-/// An extension of a `GetCaller` request that authenticates the caller of an action. The node audits its refusal even
-/// if it has no credentials.
-#[derive(Clone, Copy, Debug)]
-pub struct ActionAttempt;
-
-/// An extension of a read that runs again because its response found no memory. It counts toward no rate limit.
-#[derive(Clone, Copy, Debug)]
-pub struct RepeatedRead;
 
 /// The state that all HTTP requests share.
 pub(crate) struct Shared {

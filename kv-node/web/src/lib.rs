@@ -6,7 +6,6 @@
 //! Not here: sockets and TLS (kv-node, `listen`); the JSON response documents (kv-view).
 
 mod web;
-mod guard;
 mod console;
 mod rest;
 mod observer;
@@ -19,9 +18,9 @@ mod barrier;
 mod problem;
 mod url;
 
-pub use call::{ActionAttempt, EncodingJob, Node, RepeatedRead};
-pub use guard::check_origin;
+pub use call::{EncodingJob, Node};
+pub use kv_net::http::origin::check_origin;
+pub use kv_net::http::{ActionAttempt, OriginRefusal, RepeatedRead, UnsentBytes};
 pub use observer::Observer;
 pub use problem::Problem;
-pub use responses::UnsentBytes;
-pub use web::{OriginRefusal, Web};
+pub use web::Web;

@@ -4,6 +4,7 @@ use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use kv_client::OutOfBounds;
+use kv_net::http::origin::OriginError;
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_view::entries::{EntryView, KeyView};
 use schemars::JsonSchema;
@@ -207,6 +208,16 @@ impl From<OutOfBounds> for Problem {
         problem.0.bound_violation =
             Some(BoundViolation { key: KeyView::of(&key), operation, current: current.to_string() });
         problem
+    }
+}
+
+impl From<OriginError> for Problem {
+    fn from(error: OriginError) -> Self {
+        let reason = match error {
+            OriginError::UnknownHost(_) => Reason::UnknownHost,
+            OriginError::CrossOrigin => Reason::CrossOrigin,
+        };
+        reason.with(error.to_string())
     }
 }
 

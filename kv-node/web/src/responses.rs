@@ -8,8 +8,6 @@
 //!
 //! Not here: request bodies (`rest::input`); disconnecting clients that do not read (kv-node-listeners, `http`).
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::body::{HttpBody as _, to_bytes};
@@ -17,6 +15,7 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kv_memory::{Charge, Class};
+use kv_net::http::UnsentBytes;
 use kv_proto::errors::{Outcome, ServiceError};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
@@ -26,18 +25,6 @@ use crate::problem::Problem;
 
 /// Bodies up to this size are not charged and count as connection overhead, so large bodies cannot starve them.
 pub(crate) const SMALL_BYTES: usize = 32 << 10;
-
-/// An extension of a request that counts the charged bytes which its connection has not sent yet. Clones share the count.
-#[derive(Clone, Debug, Default)]
-pub struct UnsentBytes(Arc<AtomicUsize>);
-
-impl UnsentBytes {
-    /// Returns the count.
-    #[must_use]
-    pub fn get(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
-    }
-}
 
 struct ChargedBytes<C> {
     bytes: Bytes,
@@ -53,7 +40,7 @@ impl<C> AsRef<[u8]> for ChargedBytes<C> {
 
 impl<C> Drop for ChargedBytes<C> {
     fn drop(&mut self) {
-        self.unsent.0.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+        self.unsent.remove(self.bytes.len());
     }
 }
 
@@ -176,24 +163,27 @@ async fn attach_to_response(call: &Call, response: Response, charge: Charge) -> 
 /// Keeps a charge until a part of a body has been sent.
 pub(crate) fn attach(call: &Call, bytes: Bytes, charge: impl Send + 'static) -> Bytes {
     let unsent = call.head.extensions.get::<UnsentBytes>().cloned().unwrap_or_default();
-    unsent.0.fetch_add(bytes.len(), Ordering::Relaxed);
+    unsent.add(bytes.len());
     Bytes::from_owner(ChargedBytes { bytes, unsent, _charge: charge })
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use std::pin::pin;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use axum::http::StatusCode;
     use futures::stream::BoxStream;
     use futures::{FutureExt as _, future, poll};
     use kv_memory::Account;
+    use kv_net::http::RepeatedRead;
     use kv_proto::pb::v1::GetRequest;
     use tokio::time::Instant;
     use tonic::{Request, Status};
 
     use super::*;
-    use crate::call::{Node, RepeatedRead, Shared, decode};
+    use crate::call::{Node, Shared, decode};
 
     /// Larger than the account, so that it needs the overdraft.
     const LARGE_BYTES: usize = 2 << 20;

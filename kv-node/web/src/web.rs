@@ -8,18 +8,15 @@ use axum::http::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse as _, Response};
 use futures::FutureExt as _;
 use kv_memory::Account;
+use kv_net::http::{OriginRefusal, origin};
 
 use crate::call::{Call, Node, Shared};
-use crate::{console, guard, responses, rest};
+use crate::{console, responses, rest};
 
 /// The Content Security Policy: pages load resources only from this node, and cannot be framed.
 const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
 const ALWAYS: [(HeaderName, &str); 3] =
     [(CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff"), (CONTENT_SECURITY_POLICY, POLICY)];
-
-/// An extension of a response that refuses a request for its host name or origin. No gRPC call has audited the reason.
-#[derive(Clone, Debug)]
-pub struct OriginRefusal(pub String);
 
 /// REST and the console of one node.
 pub struct Web {
@@ -34,24 +31,18 @@ impl Web {
         Self { shared: Arc::new(Shared::new(node, memory)), summaries: Default::default() }
     }
 
-    /// Returns the account to which bodies are charged.
-    #[must_use]
-    pub fn memory(&self) -> &Account {
-        &self.shared.memory
-    }
-
     /// Handles a request. Its extensions are passed along with each gRPC call to the node.
     pub fn answer(&self, request: Request) -> futures::future::BoxFuture<'_, Response> {
         Box::pin(async move {
             let (head, body) = request.into_parts();
             let is_rest = head.uri.path().starts_with("/v1/");
-            let guarded = guard::check(&head, is_rest, |host| self.shared.node.answers_to(host));
-            let refusal = guarded.as_ref().err().map(|problem| OriginRefusal(problem.0.detail.clone()));
+            let guarded = origin::check(&head, is_rest, |host| self.shared.node.answers_to(host));
+            let refusal = guarded.as_ref().err().map(|error| OriginRefusal(error.to_string()));
             let call = Call::new(Arc::clone(&self.shared), head);
             let answered = match guarded {
                 Ok(()) if is_rest => rest::answer(call, body).await,
                 Ok(()) => responses::read(&call, || console::answer(call.clone(), &self.summaries).boxed()).await,
-                Err(problem) => Err(problem),
+                Err(error) => Err(error.into()),
             };
             let mut response = answered.into_response();
             if let Some(refusal) = refusal {

@@ -4,6 +4,7 @@
 
 pub mod compression;
 pub mod dial;
+pub mod http;
 pub mod names;
 pub mod listen;
 #[cfg(feature = "sim")]

@@ -7,7 +7,7 @@ use kv_proto::address::{HTTP_PORT, PORT};
 use kv_proto::duration::TIMER_MAX;
 use kv_proto::limits::{KEYSPACE_SHARDS_MAX, MESSAGE_BYTES_MAX};
 use kv_proto::placement::zone_error;
-use kv_values::version::RedisVersion;
+use kv_resp::RedisVersion;
 
 use super::errors::SettingError;
 use super::{Config, Memory};

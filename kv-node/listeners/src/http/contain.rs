@@ -5,17 +5,18 @@
 use std::task::Poll;
 
 use axum::body::{Body, HttpBody as _};
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::middleware::Next;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use futures::{StreamExt as _, stream};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain, contain_future};
-use kv_web::Problem;
+
+use super::ErrorRenderer;
 
 /// Answers with status 500 if the handler panics.
-pub(super) async fn respond(request: Request, next: Next) -> Response {
+pub(super) async fn respond(State(render_error): State<ErrorRenderer>, request: Request, next: Next) -> Response {
     let outcome = if request.method().is_safe() { Outcome::NotApplied } else { Outcome::Unknown };
     let handler = async move {
         panic_failpoint!("http.request", request.uri());
@@ -25,7 +26,7 @@ pub(super) async fn respond(request: Request, next: Next) -> Response {
         // A body of known length is complete, and runs no more code of the handler.
         Ok(response) if response.body().size_hint().exact().is_some() => response,
         Ok(response) => response.map(contain_body),
-        Err(panicked) => Problem::from(ServiceError::Internal { why: panicked.to_string(), outcome }).into_response(),
+        Err(panicked) => render_error(ServiceError::Internal { why: panicked.to_string(), outcome }),
     }
 }
 

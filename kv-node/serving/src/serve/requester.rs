@@ -4,11 +4,11 @@
 
 use std::net::IpAddr;
 
+use kv_net::http::RepeatedRead;
 use kv_node_catalog::CatalogView;
 use kv_node_state::connections::limits::Peer;
 use kv_node_state::security::access::caller::Caller;
 use kv_proto::pb::v1::RequestHeader;
-use kv_web::RepeatedRead;
 use tonic::Extensions;
 
 use crate::requests::Origin;

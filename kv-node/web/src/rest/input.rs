@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody as _};
 use futures::StreamExt as _;
 use kv_memory::{Charge, Class, StallTimer};
+use kv_net::http::ActionAttempt;
 use kv_proto::limits::{BATCH_OPERATIONS_MAX, MESSAGE_BYTES_MAX, TIMEOUT_MS_MAX};
 use kv_proto::pb::access::v1::GetCallerRequest;
 use kv_view::text::{binary, shorten};
@@ -15,7 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use super::fields::duration;
 use super::route::{Kind, RestResult, Route};
-use crate::call::{ActionAttempt, Call};
+use crate::call::Call;
 use crate::problem::{Reason, invalid};
 use crate::responses::SMALL_BYTES;
 use crate::url;

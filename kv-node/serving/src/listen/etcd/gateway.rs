@@ -94,13 +94,12 @@ impl Gateway<'_> {
     /// Returns the method and its deadline.
     fn check_head(&self, head: &Parts) -> Result<(Method, Option<Instant>), Error> {
         #[cfg(not(feature = "sim"))]
-        kv_web::check_origin(head, &|host| kv_node_listeners::answers_to(self.server.shared(), host)).map_err(
-            |why| {
+        kv_net::http::origin::check_origin(head, &|host| kv_node_listeners::answers_to(self.server.shared(), host))
+            .map_err(|why| {
                 let address = Peer::ip(head.extensions.get());
                 self.server.shared().audit_denial(&Default::default(), address, "etcd", why.clone());
                 Error::Other(Code::PermissionDenied, why)
-            },
-        )?;
+            })?;
         let method = route(head.method.as_str(), head.uri.path())?;
         let header = head.headers.get("grpc-timeout").map(HeaderValue::as_bytes);
         match grpc_timeout(header) {

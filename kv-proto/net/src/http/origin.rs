@@ -1,23 +1,32 @@
-//! Protects the HTTP port from cross-site request forgery and DNS rebinding. An insecure cluster does not authenticate
+//! Protects HTTP ports from cross-site request forgery and DNS rebinding. An insecure cluster does not authenticate
 //! clients, and any web page can make a browser send it requests. Does no I/O.
 //!
 //! Invariants: no CORS header is ever sent, and no cookie is set or read.
 
 use std::net::IpAddr;
 
-use axum::http::request::Parts;
-use axum::http::uri::Authority;
-
-use crate::problem::{Problem, Reason};
+use tonic::codegen::http::request::Parts;
+use tonic::codegen::http::uri::Authority;
 
 /// The console's script is public, and browsers send an Origin with every request for a module.
 const SCRIPT: &str = "/console/console.js";
 /// The X-Requested-With header of the console's requests.
 const CONSOLE: &str = "kv-console";
 
+/// Why a request was refused.
+#[derive(Debug, thiserror::Error)]
+pub enum OriginError {
+    /// The request names a host that is not this node.
+    #[error("unknown host {0:?}: use the node's IP address, or add the name to the setting http_hosts")]
+    UnknownHost(String),
+    /// A web page of another origin caused the request.
+    #[error("cross-origin requests are not allowed: call this node from your application's server")]
+    CrossOrigin,
+}
+
 /// Refuses unknown host names and cross-origin browser requests. Following a link to the console is allowed from any
 /// origin.
-pub(crate) fn check(head: &Parts, is_call: bool, answers_to: impl Fn(&str) -> bool) -> Result<(), Problem> {
+pub fn check(head: &Parts, is_call: bool, answers_to: impl Fn(&str) -> bool) -> Result<(), OriginError> {
     let header = |name| head.headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let named = head.uri.authority().map(Authority::as_str).or(header("host")).unwrap_or("localhost");
     check_host(named, &answers_to)?;
@@ -41,36 +50,35 @@ pub(crate) fn check(head: &Parts, is_call: bool, answers_to: impl Fn(&str) -> bo
     };
     let is_link = !is_call && header("sec-fetch-dest") == Some("document");
     if !is_ours && !is_link {
-        return Err(Reason::CrossOrigin
-            .with("cross-origin requests are not allowed: call this node from your application's server"));
+        return Err(OriginError::CrossOrigin);
     }
     Ok(())
 }
 
 /// Protects another HTTP API of the node as REST is protected. Returns the reason for a refusal.
 pub fn check_origin(head: &Parts, answers_to: &dyn Fn(&str) -> bool) -> Result<(), String> {
-    check(head, true, answers_to).map_err(|problem| problem.0.detail)
+    check(head, true, answers_to).map_err(|error| error.to_string())
 }
 
 /// Refuses a host name that is not this node's, which protects against DNS rebinding. `named` may have a port.
-fn check_host(named: &str, answers_to: impl Fn(&str) -> bool) -> Result<(), Problem> {
+fn check_host(named: &str, answers_to: impl Fn(&str) -> bool) -> Result<(), OriginError> {
     let authority = named.parse::<Authority>().ok();
     let host = authority.as_ref().map_or(named, Authority::host).trim_end_matches('.');
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     if !is_address && !host.eq_ignore_ascii_case("localhost") && !answers_to(host) {
-        return Err(Reason::UnknownHost.with(format!(
-            "unknown host {host:?}: use the node's IP address, or add the name to the setting http_hosts"
-        )));
+        return Err(OriginError::UnknownHost(host.to_owned()));
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use tonic::codegen::http::Request;
+
     use super::*;
 
     fn passes(host: &str, more: (&str, &str)) -> bool {
-        let request = axum::http::Request::builder().header("host", host).header(more.0, more.1);
+        let request = Request::builder().header("host", host).header(more.0, more.1);
         check(&request.body(()).unwrap().into_parts().0, true, |host| host == "kv.test").is_ok()
     }
 
@@ -89,7 +97,7 @@ mod tests {
     #[test]
     fn another_origin_may_link_to_the_console_but_not_load_it() {
         let passes = |shown_as| {
-            let request = axum::http::Request::builder().header("sec-fetch-site", "cross-site");
+            let request = Request::builder().header("sec-fetch-site", "cross-site");
             check(&request.header("sec-fetch-dest", shown_as).body(()).unwrap().into_parts().0, false, |_| false)
                 .is_ok()
         };
@@ -107,7 +115,7 @@ mod tests {
     #[test]
     fn behind_a_proxy_an_origin_needs_a_known_name_and_a_header_that_other_origins_cannot_send() {
         let passes = |path, origin, (name, value)| {
-            let request = axum::http::Request::builder().uri(path).header("host", "127.0.0.1:7101");
+            let request = Request::builder().uri(path).header("host", "127.0.0.1:7101");
             let request = request.header("origin", origin).header(name, value).body(()).unwrap();
             check(&request.into_parts().0, path != SCRIPT, |host| host == "kv.test").is_ok()
         };
