@@ -3,7 +3,7 @@
 //! Invariants: dropping a [`Charge`] releases all of it and ends its wait; a small charge takes no lock and needs no
 //! owner, until the small charges of its class fill a quarter of its guaranteed share.
 //!
-//! Not here: the limits and the order of waiters (`ledger`).
+//! Not here: the limits (`limits`) and the order of waiters (`ledger`).
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::class::{Class, Owner};
-use crate::ledger::{EntryId, Ledger, SMALL_BYTES};
+use crate::ledger::Ledger;
+use crate::limits::{EntryId, SMALL_BYTES};
 
 /// Small charges bypass the ledger within 1/N of the guaranteed share of their class.
 const SMALL_DIVISOR: usize = 4;

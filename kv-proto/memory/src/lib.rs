@@ -24,6 +24,16 @@ mod account;
 
 mod ledger;
 
+mod waiters;
+
+mod newcomers;
+
+mod rotation;
+
+mod limits;
+
+mod min_tree;
+
 mod class;
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! Limits, the order of waiters, the overdraft and the stall rule.
 
+mod cost;
+mod specification;
+
 use std::task::{Context, Waker};
 use std::time::Duration;
 
@@ -88,6 +91,20 @@ fn a_tenant_that_fills_all_classes_leaves_each_newcomer_one_response() {
     let mut tenants = 3..;
     let others = fill(|| response(&account, tenants.next().unwrap(), 0));
     assert_eq!([first.len(), others.len()], [1, 5]);
+}
+
+#[test]
+fn tenants_get_released_memory_in_rotation() {
+    let account = Account::new(96 * MIB);
+    let write = |tenant| account.charge(Class::Requests, Owner { tenant, client: 0 });
+    let mut overdrawn = write(0);
+    assert!(gets(&mut overdrawn, 500 * MIB));
+    let mut held = fill(|| write(0));
+    let mut charges = Vec::from([1, 1, 1, 2, 2].map(|tenant| (tenant, write(tenant))));
+    charges.iter_mut().for_each(|(_, charge)| assert!(!gets(charge, MIB)));
+    held.truncate(held.len() - 2);
+    let next = || charges.iter().position(|(_, charge)| charge.bytes() > 0).map(|holder| charges.remove(holder).0);
+    assert_eq!(Vec::from_iter(std::iter::from_fn(next)), [1, 2, 1, 2, 1]);
 }
 
 #[test]
