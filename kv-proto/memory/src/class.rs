@@ -56,23 +56,38 @@ classes! {
     Queries "queries" 1,
     /// Responses and watch events that clients have not read yet.
     Responses "responses" 2,
+    /// Responses to requests that another node has forwarded. That node has reserved their memory and reads them at
+    /// once. In one class with `Responses`, two nodes could wait for each other.
+    ForwardedResponses "forwarded_responses" 1,
     /// The data of large Redis commands and scripts while the leader evaluates them.
     RedisRounds "redis_rounds" 1,
     /// Admitted writes.
     Requests "requests" 4,
     /// Lease renewals, and the requests of administrators and quiet tenants, if their own class refuses them.
     Priority "priority" 1,
+    /// The most that reads can return which this node has forwarded for its own use: those of the etcd frontend and of
+    /// Redis rounds. No client can delay their release.
+    RemoteReads "remote_reads" 0,
     /// The most that running disk reads can return. No client can delay their release.
-    Reads "reads" 3,
+    Reads "reads" 2,
     /// The values that replicas read and write while they apply log entries.
     Apply "apply" 2,
+    /// Memory that replicas keep for as long as they exist: the etcd key index. It is only set, and never waited for.
+    /// It takes at most half of the shared memory from the other classes, but its metric shows all of it.
+    Indexes "indexes" 0,
 }
 
 impl Class {
     /// Returns whether a shortage in this class is a reason to drop slow clients. Reads and entries soon get the memory
-    /// of their own class, and neither anonymous callers nor idle watches may cost another client its stream.
+    /// of their own class, and neither anonymous callers, idle watches nor indexes may cost another client its stream.
     pub(crate) fn drops_slow_clients(self) -> bool {
-        !matches!(self, Self::Anonymous | Self::Watches | Self::Reads | Self::Apply)
+        !matches!(self, Self::Anonymous | Self::Watches | Self::RemoteReads | Self::Reads | Self::Apply | Self::Indexes)
+    }
+
+    /// Returns the most that this class takes of the `shared` memory, however large its charges are. No wait frees an
+    /// index, so a large store would otherwise leave the other classes only their guaranteed shares for good.
+    pub(crate) fn borrowed_bytes_max(self, shared: usize) -> usize {
+        if self == Self::Indexes { shared / 2 } else { usize::MAX }
     }
 }
 

@@ -36,6 +36,7 @@ struct Wait {
 #[derive(Debug, Default)]
 struct ClassState {
     guaranteed: usize,
+    borrowed_max: usize,
     bytes: usize,
     covered: usize,
     overdraft: Option<EntryId>,
@@ -48,7 +49,7 @@ struct ClassState {
 impl ClassState {
     /// Returns how much of the shared memory this class takes from the others.
     fn borrowed(&self) -> usize {
-        self.covered.saturating_sub(self.guaranteed)
+        self.covered.saturating_sub(self.guaranteed).min(self.borrowed_max)
     }
 }
 
@@ -67,7 +68,8 @@ pub(crate) struct Ledger {
 impl Ledger {
     pub(crate) fn new(shared: usize, guaranteed: impl Fn(Class) -> usize) -> Self {
         let classes = Class::ALL.map(|class| {
-            let mut state = ClassState { guaranteed: guaranteed(class), ..ClassState::default() };
+            let borrowed_max = class.borrowed_bytes_max(shared);
+            let mut state = ClassState { guaranteed: guaranteed(class), borrowed_max, ..ClassState::default() };
             state.waiters.newcomers = Newcomers::new(class, shared);
             state
         });
@@ -172,7 +174,7 @@ impl Ledger {
     fn free(&self, class: Class) -> usize {
         let state = &self.classes[class as usize];
         let shared = if class == Class::Anonymous { 0 } else { self.shared.saturating_sub(self.borrowed) };
-        state.guaranteed.saturating_sub(state.covered) + shared
+        state.guaranteed.saturating_sub(state.covered) + shared.min(state.borrowed_max - state.borrowed())
     }
 
     /// Returns whether a charge fits without overtaking a waiter.

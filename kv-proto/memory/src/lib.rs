@@ -5,6 +5,8 @@
 //!
 //! Invariants:
 //! - each class has a guaranteed share, and borrows from the rest, which all classes share;
+//! - indexes, which last as long as their replicas, take at most half of the shared memory. Any more of them is counted,
+//!   but lies outside the account's size;
 //! - a tenant or a client leaves a part of the free memory to the others;
 //! - one charge of each class at a time may exceed every limit. This *overdraft* serves a request that is larger than
 //!   the account, and keeps charges that grow from deadlocking. So code that holds a charge may wait for that charge or

@@ -24,7 +24,10 @@ pub(crate) struct Newcomers {
 
 impl Newcomers {
     pub(crate) fn new(class: Class, shared: usize) -> Self {
-        let has_rule = matches!(class, Class::Reads | Class::Responses | Class::HttpResponses);
+        let has_rule = matches!(
+            class,
+            Class::HttpResponses | Class::Responses | Class::ForwardedResponses | Class::RemoteReads | Class::Reads
+        );
         Self { shared, margin: if has_rule { shared / MARGIN_DIVISOR } else { 0 }, waiting: MinTree::default() }
     }
 

@@ -44,11 +44,25 @@ fn every_class_keeps_its_guaranteed_share() {
     let account = Account::new(96 * MIB);
     let held = Class::ALL.map(|class| fill(|| account.charge(class, Owner::default())));
     for (class, charges) in Class::ALL.into_iter().zip(&held) {
-        let only_borrows = matches!(class, Class::RedisLarge | Class::RedisForwarded);
+        let only_borrows =
+            matches!(class, Class::RedisLarge | Class::RedisForwarded | Class::RemoteReads | Class::Indexes);
         assert!(charges.len() >= 2 || only_borrows, "{class:?} got {} MiB", charges.len());
     }
     assert_eq!(held[Class::Anonymous as usize].len(), 2, "anonymous callers do not borrow");
     assert!(held.iter().map(Vec::len).sum::<usize>() <= 96);
+}
+
+#[test]
+fn indexes_are_counted_in_full_but_take_at_most_half_of_the_shared_memory() {
+    // Responses can get 30 MiB of shared memory and 4.5 of their own.
+    let account = Account::new(96 * MIB);
+    let mut index = account.charge(Class::Indexes, Owner::default());
+    for (index_mib, response_mib) in [(10, 24), (15, 19), (500, 19), (0, 34)] {
+        index.set(index_mib * MIB);
+        assert_eq!(account.used(Class::Indexes), index_mib * MIB);
+        assert_eq!(fill(|| response(&account, 0, 0)).len(), response_mib);
+    }
+    assert_eq!(fill(|| account.charge(Class::Indexes, Owner::default())).len(), 15);
 }
 
 #[test]
@@ -191,7 +205,9 @@ fn ordinary_queues_and_anonymous_callers_drop_no_slow_client() {
     let account = Account::new(0);
     let mut reads = [(); 2].map(|()| account.charge(Class::Reads, Owner::default()));
     assert_eq!(reads.each_mut().map(|charge| gets(charge, MIB)), [true, false]);
-    assert!(!account.charge(Class::Anonymous, Owner::default()).try_resize(MIB) && !account.is_contended());
+    for class in [Class::Anonymous, Class::RemoteReads, Class::Indexes] {
+        assert!(!account.charge(class, Owner::default()).try_resize(MIB) && !account.is_contended());
+    }
     assert!(!response(&account, 0, 0).try_resize(MIB) && account.is_contended());
 }
 
