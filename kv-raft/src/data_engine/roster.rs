@@ -111,6 +111,7 @@ impl DataEngine {
         self.0.store.flush()?;
         failpoint!("data.destroyed");
         self.0.replica_states.write().remove(&shard);
+        replica_state.key_index.unload();
         drop(replica_state);
         self.collect_extents()
     }

@@ -5,13 +5,15 @@
 //! splits and merges segments. Data from before the index is added in slices between drains.
 //!
 //! Invariants: the index rows of a change are written atomically with it; between drains, the segments in memory equal
-//! the stored ones; the index is local, so replicas may have different segments.
+//! the stored ones; the index is local, so replicas may have different segments; the node's memory account has
+//! the size of the segments as of their last rebalancing.
 //!
 //! Not here: the format (`index_rows`); the arithmetic (`segments`); reads (`index_reads`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use kv_memory::{Charge, Class, Owner};
 use kv_proto::ids::ExtentId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::levels::ETCD_KEY_INDEX;
@@ -42,7 +44,7 @@ pub(crate) struct IndexChange {
 /// A replica's key index. Except for [`KeyIndex::is_complete`], calls block, and need the lock that serializes drains.
 #[derive(Default)]
 pub(crate) struct KeyIndex {
-    /// `None` outside etcd keyspaces.
+    /// `None` outside etcd keyspaces, and after the replica was destroyed.
     state: Mutex<Option<IndexState>>,
     /// The extent whose index is complete, or 0.
     complete_extent: AtomicU64,
@@ -59,6 +61,7 @@ struct IndexState {
     safepoint: Timestamp,
     /// The released revision when segments were last merged.
     merged_revision: i64,
+    memory: Charge,
 }
 
 /// Returns the extent of an etcd keyspace's shard. It has only one, because it never merges.
@@ -86,7 +89,7 @@ impl KeyIndex {
         let saved = rows.read_coverage(store)?;
         let is_new = shard.revisions.current == Revisions::NEW.current;
         let initial = if is_new { Coverage::Complete(Timestamp(0)) } else { Coverage::OldVersions(Bytes::new()) };
-        let loaded = IndexState {
+        let mut loaded = IndexState {
             rows,
             segments: Segments::new(rows.read_segments(store, Level::Small)?, rows.read_segments(store, Level::Large)?),
             is_coverage_saved: saved.is_some(),
@@ -95,9 +98,16 @@ impl KeyIndex {
             last_commit: progress.last_commit,
             safepoint: progress.safepoint,
             merged_revision: Revisions::NEW.released,
+            memory: store.memory().charge(Class::Indexes, Owner::default()),
         };
+        loaded.update_charge();
         self.publish(self.state.lock().insert(loaded));
         Ok(())
+    }
+
+    /// Frees the segments of a destroyed replica, whose remaining readers then count by scanning. It needs no other lock.
+    pub(in crate::data_engine) fn unload(&self) {
+        *self.state.lock() = None;
     }
 
     fn publish(&self, state: &IndexState) {
@@ -180,6 +190,18 @@ impl IndexState {
         }
     }
 
+    /// Charges the memory of the index. Most drains leave its size unchanged, and then take no lock of the account.
+    fn update_charge(&mut self) {
+        let coverage_bytes = match &self.coverage {
+            Coverage::OldVersions(from) | Coverage::CurrentVersions(from) => from.len(),
+            Coverage::Complete(_) => 0,
+        };
+        let bytes = self.segments.memory_bytes() + coverage_bytes;
+        if bytes != self.memory.bytes() {
+            self.memory.set(bytes);
+        }
+    }
+
     fn add_unsaved(&mut self, rows: &mut Vec<IndexRow>) {
         rows.extend(self.segments.take_writes().map(|(level, write)| self.rows.segment(level, write)));
         if !std::mem::replace(&mut self.is_coverage_saved, true) {
@@ -224,6 +246,7 @@ impl IndexState {
         if std::mem::replace(&mut self.merged_revision, released) != released {
             self.segments.merge(self.safepoint);
         }
+        self.update_charge();
         self.write(store, Vec::new())
     }
 

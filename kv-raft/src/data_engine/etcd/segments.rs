@@ -37,6 +37,10 @@ const SUBTRACTED_SEGMENTS_MAX: usize = 8;
 /// millions of them, until RocksDB compacts the index.
 const SPLIT_DELETED_KEYS_MAX: u64 = 32 * SMALL_SEGMENT_KEYS;
 
+/// The memory of a segment without the bytes of its start key: its slot in a B-tree node, which ascending keys leave half
+/// empty, and the key's reference count and allocator overhead.
+const SEGMENT_MEMORY_BYTES: usize = 2 * size_of::<(Bytes, Segment)>() + 48;
+
 /// A level of the skip list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Level {
@@ -133,6 +137,8 @@ struct Partition {
     level: Level,
     usual_keys: u64,
     by_start: BTreeMap<Bytes, Segment>,
+    /// The total length of the keys of `by_start`.
+    start_bytes: usize,
     /// The starts of the segments that must be split.
     overfull: BTreeSet<Bytes>,
     /// The starts of the segments whose state is not stored yet.
@@ -145,7 +151,12 @@ impl Partition {
         by_start.entry(Bytes::new()).or_default();
         let overfull = by_start.iter().filter(|(_, segment)| segment.indexed_keys > 2 * usual_keys);
         let overfull = overfull.map(|(start, _)| start.clone()).collect();
-        Self { level, usual_keys, by_start, overfull, unsaved: BTreeSet::new(), replaced: Vec::new() }
+        let start_bytes = by_start.keys().map(Bytes::len).sum();
+        Self { level, usual_keys, by_start, start_bytes, overfull, unsaved: BTreeSet::new(), replaced: Vec::new() }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.by_start.len() * SEGMENT_MEMORY_BYTES + self.start_bytes + self.overfull.len() * 2 * size_of::<Bytes>()
     }
 
     /// Changes the segment that contains `key`.
@@ -192,6 +203,7 @@ impl Partition {
         }
         for (start, piece) in pieces {
             self.unsaved.insert(start.clone());
+            self.start_bytes += start.len();
             self.by_start.insert(start, Segment { created_at: at.0, changed_at: at.0, ..piece });
         }
     }
@@ -207,6 +219,7 @@ impl Partition {
             {
                 left.live_keys += right.live_keys;
                 left.indexed_keys = left.live_keys;
+                self.start_bytes -= start.len();
                 self.unsaved.extend([left_start.clone(), start]);
             } else {
                 kept.push((start, right));
@@ -275,6 +288,11 @@ impl Segments {
             small: Partition::new(Level::Small, SMALL_SEGMENT_KEYS, small),
             large: Partition::new(Level::Large, LARGE_SEGMENT_KEYS, large),
         }
+    }
+
+    /// Estimates the memory that stays between drains, in O(1). It omits the changes for [`Self::take_writes`].
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.small.memory_bytes() + self.large.memory_bytes()
     }
 
     /// Counts a new key. Calls of this and the next function are in commit order.
@@ -421,6 +439,19 @@ mod tests {
             assert_eq!(segments.small.by_start.values().map(|segment| segment.live_keys).sum::<u64>(), 10);
         }
         assert_eq!(segments.small.by_start.len() as u64, 1000 / SMALL_SEGMENT_KEYS);
+    }
+
+    #[test]
+    fn the_memory_estimate_follows_splits_and_merges() {
+        let reloaded = |segments: &Segments| {
+            Segments::new(segments.small.by_start.clone(), segments.large.by_start.clone()).memory_bytes()
+        };
+        let mut segments = ascending(2000);
+        assert!(segments.memory_bytes() > segments.small.by_start.len() * SEGMENT_MEMORY_BYTES);
+        assert_eq!(segments.memory_bytes(), reloaded(&segments));
+        (2..=2000).for_each(|number| segments.remove_key(&key(number), Timestamp(3000)));
+        segments.merge(Timestamp(3000));
+        assert_eq!(segments.memory_bytes(), 2 * SEGMENT_MEMORY_BYTES);
     }
 
     #[test]

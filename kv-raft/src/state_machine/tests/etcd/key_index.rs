@@ -1,5 +1,6 @@
 //! The key index of an etcd keyspace: counts and pages equal a scan, and read only the values that they return.
 
+use kv_memory::Class;
 use rocksdb::perf::{PerfContext, PerfMetric};
 
 use super::*;
@@ -290,6 +291,32 @@ async fn ingested_files_and_large_chunks_are_indexed() {
     shard.native(rewrites.chain([Operation::Delete { key: &key(5) }]).collect());
     assert_eq!(shard.range(0, 0), Ok((Vec::new(), 307)));
     shard.restart(true).await.compare_with_scans(&mut Dice(5), "after a large chunk");
+}
+
+#[tokio::test]
+async fn the_memory_account_follows_the_segments_until_the_replica_is_closed_or_destroyed() {
+    let charged = |engine: &DataEngine| engine.store().memory().used(Class::Indexes);
+    let mut shard = Shard::new();
+    let empty = charged(&shard.engine);
+    assert!((1..1024).contains(&empty), "{empty}");
+    shard.count();
+    shard.write(txn((0..KEY_NUMBERS).map(|number| put_key(key(number), 0))));
+    shard.engine.write_out(SHARD).unwrap();
+    let full = charged(&shard.engine);
+    assert!(full > 20 * empty, "{full}");
+
+    let closed_account = shard.engine.store().memory().clone();
+    let mut shard = shard.restart(false).await;
+    assert_eq!([closed_account.used(Class::Indexes), charged(&shard.engine)], [0, full]);
+
+    shard.write(txn([delete_keys(key(1), UNBOUNDED)]));
+    shard.engine.write_out(SHARD).unwrap();
+    shard.release(Timestamp::MAX);
+    assert_eq!(charged(&shard.engine), empty);
+
+    let _reader = shard.engine.view(SHARD).unwrap();
+    shard.engine.destroy(SHARD).unwrap();
+    assert_eq!(charged(&shard.engine), 0);
 }
 
 #[tokio::test]
