@@ -24,7 +24,7 @@ impl Response {
             Self::Transact(response) => &response.header,
             Self::DeleteRange(response) => &response.header,
             Self::Increment(response) => &response.header,
-            Self::Failure(_) => &None,
+            Self::Failure(_) | Self::Oversized(_) => &None,
         }
         .as_ref()
     }

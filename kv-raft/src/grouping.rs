@@ -1,5 +1,6 @@
 //! Group commit across shards: a busy node proposes the entries of all its shards together, so that they share one
-//! log sync and one message per peer. A second [`Grouping`] does the same for the rounds that confirm reads.
+//! log sync and one message per peer. A second [`Grouping`] does the same for the rounds that confirm reads, and
+//! others for the Redis commands that a node forwards to each peer.
 //!
 //! Entries and rounds are the members of a group, and join the current one without waiting. The group closes once
 //! several shards have many requests in flight. Later members then wait until it has finished and, for writes, until
@@ -35,7 +36,7 @@ const RETURN_TIMEOUT: Duration = Duration::from_millis(3);
 const BUSY_FOR: Duration = Duration::from_millis(20);
 
 /// The successive groups of one node's entries, or of its read rounds.
-pub(crate) struct Grouping {
+pub struct Grouping {
     hold_max: Duration,
     /// Zero if the next group does not wait for clients.
     return_timeout: Duration,
@@ -67,7 +68,7 @@ struct Group {
 }
 
 /// An entry or round in flight. Dropping it reports that it has finished.
-pub(crate) struct GroupMember<'a> {
+pub struct GroupMember<'a> {
     grouping: &'a Grouping,
     number: u64,
     requests: usize,
@@ -88,13 +89,15 @@ impl Grouping {
         Self::new(READ_HOLD_MAX, Duration::ZERO)
     }
 
-    fn new(hold_max: Duration, return_timeout: Duration) -> Self {
+    /// Creates a group that stays closed for at most `hold_max`, and waits `return_timeout` for its clients.
+    #[must_use]
+    pub fn new(hold_max: Duration, return_timeout: Duration) -> Self {
         let (group, awaited, returned, changed, started) = Default::default();
         Self { hold_max, return_timeout, group, awaited, returned, changed, started }
     }
 
     /// Waits until a shard may start its next entry or round.
-    pub(crate) async fn turn(&self) {
+    pub async fn turn(&self) {
         let started = self.started.notified();
         let has_starter = {
             let mut group = self.group.lock();
@@ -124,7 +127,7 @@ impl Grouping {
     }
 
     /// Adds a member to the current group. If the node `is_busy` with other work, even few requests close the group.
-    pub(crate) fn join(&self, requests: usize, is_busy: bool) -> GroupMember<'_> {
+    pub fn join(&self, requests: usize, is_busy: bool) -> GroupMember<'_> {
         let began = Instant::now();
         let mut group = self.group.lock();
         group.members += 1;
@@ -137,7 +140,7 @@ impl Grouping {
     }
 
     /// Records that a request was queued on any shard. Every write calls it, so it takes no lock.
-    pub(crate) fn request_queued(&self) {
+    pub fn request_queued(&self) {
         let awaited = self.awaited.load(Ordering::SeqCst);
         if awaited > 0 && self.returned.fetch_add(1, Ordering::SeqCst) + 1 == awaited {
             self.changed.notify_one();

@@ -7,7 +7,7 @@
 pub mod recovery;
 pub mod replica;
 pub mod transport;
-mod grouping;
+pub mod grouping;
 pub mod state_machine;
 pub mod data_engine;
 pub mod flow;

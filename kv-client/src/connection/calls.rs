@@ -124,6 +124,7 @@ impl From<wire::pipeline_reply::Response> for pipeline_reply::Response {
             | wire::pipeline_reply::Response::ReleaseSnapshot(_)
             | wire::pipeline_reply::Response::TakeTurn(_)
             | wire::pipeline_reply::Response::Etcd(_)
+            | wire::pipeline_reply::Response::Oversized(_)
             | wire::pipeline_reply::Response::DeleteRange(_)
             | wire::pipeline_reply::Response::Increment(_)
             | wire::pipeline_reply::Response::Transact(_) => {

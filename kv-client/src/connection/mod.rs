@@ -10,6 +10,8 @@
 mod pool;
 
 mod pipeline;
+mod options;
+mod cancellations;
 mod pending;
 mod write_window;
 
@@ -28,9 +30,12 @@ pub(crate) use compression::stream_client;
 pub use credentials::Credentials;
 pub(crate) use credentials::REAUTHENTICATIONS_MAX;
 pub use error::{CallError, CallFailure, ConnectionError};
+pub use options::ConnectionOptions;
 pub(crate) use pending::{CallDeadline, LeaderCheck};
-pub use pool::{ConnectionOptions, NodeConnection, NodePool, is_here};
+#[doc(hidden)] // Public for kv-node.
+pub use pool::ConnectionId;
 pub(crate) use pool::{FAST_CONNECT_TIMEOUT, Reachability};
+pub use pool::{NodeConnection, NodePool, is_here};
 #[doc(hidden)] // Public for the conformance test driver.
 pub use token::USER_CHANGED;
 pub(crate) use token::{Token, user_changed};

@@ -7,6 +7,7 @@
 //! - a call is registered in `calls` from before it is queued until it completes, fails or is cancelled;
 //! - closing the stream fails all its calls, and no call enters afterwards;
 //! - a call that is cancelled before the transport pulls it is never sent;
+//! - a call that is cancelled later is reported to the node, if the connection's options ask for that;
 //! - each call ends by its deadline, which the reader enforces with one timer for all calls;
 //! - calls carry the cluster id until one of them succeeds, which suffices because a stream never changes its node;
 //! - a stream carries one token. When the token is superseded, the pool opens another stream, and calls in flight
@@ -33,9 +34,11 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 use super::calls::header_mut;
+use super::cancellations::Cancellations;
 use super::compression::stream_client;
 use super::credentials::Credentials;
 use super::error::{CallFailure, ConnectionError};
+use super::options::ConnectionOptions;
 use super::pending::{CallDeadline, CallResult, Calls, Closed, LeaderCheck, Notice};
 use super::timeouts::size_allowance;
 use super::token::Token;
@@ -79,6 +82,7 @@ struct CallBatcher {
     /// A dequeued call that did not fit into the previous message.
     carried: Option<Queued>,
     calls: Arc<Calls>,
+    cancellations: Option<Arc<Cancellations>>,
 }
 
 impl CallBatcher {
@@ -114,10 +118,16 @@ impl Stream for CallBatcher {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<PipelineRequest>> {
         loop {
-            let Some(mut calls) = std::task::ready!(self.poll_gather(cx)) else { return Poll::Ready(None) };
+            let cancelled = self.cancellations.as_ref().map(|cancellations| cancellations.take(cx)).unwrap_or_default();
+            let mut calls = match self.poll_gather(cx) {
+                Poll::Ready(Some(calls)) => calls,
+                Poll::Ready(None) if cancelled.is_empty() => return Poll::Ready(None),
+                Poll::Pending if cancelled.is_empty() => return Poll::Pending,
+                Poll::Ready(None) | Poll::Pending => Vec::new(),
+            };
             self.calls.send(&mut calls, Instant::now());
-            if !calls.is_empty() {
-                return Poll::Ready(Some(PipelineRequest { calls }));
+            if !calls.is_empty() || !cancelled.is_empty() {
+                return Poll::Ready(Some(PipelineRequest { calls, cancelled }));
             }
         }
     }
@@ -128,6 +138,7 @@ pub(crate) struct Link {
     channel: Channel,
     queue: mpsc::Sender<Queued>,
     calls: Arc<Calls>,
+    cancellations: Option<Arc<Cancellations>>,
     next_id: AtomicU64,
     /// The node served a call that named the cluster, or said that it belongs to it.
     is_confirmed: AtomicBool,
@@ -143,14 +154,16 @@ impl Link {
     pub(crate) async fn open(
         address: Arc<str>,
         channel: Channel,
-        credentials: &Credentials,
-        compression: bool,
+        options: &ConnectionOptions,
         progress: Arc<AtomicU64>,
     ) -> Result<(Self, Reader), Status> {
         let (queue, receiver) = mpsc::channel(CALLS_QUEUED_MAX);
         let calls = Arc::new(Calls::new(address, progress));
-        let gather = CallBatcher { queue: receiver, carried: None, calls: calls.clone() };
-        let mut client = stream_client(channel.clone(), compression);
+        let credentials = &options.credentials;
+        let cancellations = options.sends_cancellations.then(Arc::default);
+        let gather =
+            CallBatcher { queue: receiver, carried: None, calls: calls.clone(), cancellations: cancellations.clone() };
+        let mut client = stream_client(channel.clone(), options.compression);
         let mut request = Request::new(gather);
         request.metadata_mut().insert(RECEIPTS, MetadataValue::from_static("1"));
         let (token, denied) = match credentials.current_token(&channel).await {
@@ -171,7 +184,7 @@ impl Link {
         let next_id = AtomicU64::new(1);
         let is_confirmed = AtomicBool::new(false);
         let credentials = credentials.clone();
-        Ok((Self { channel, queue, calls, next_id, is_confirmed, denied, credentials, token }, reader))
+        Ok((Self { channel, queue, calls, cancellations, next_id, is_confirmed, denied, credentials, token }, reader))
     }
 
     pub(crate) fn channel(&self) -> Channel {
@@ -291,7 +304,7 @@ impl Link {
         let (sender, answer) = oneshot::channel();
         let is_limited = queued.call.request.as_mut().is_some_and(write_window::is_limited);
         self.calls.enter(id, is_limited, deadline, is_checked, sender)?;
-        let give_up = CancelGuard { calls: &self.calls, id };
+        let give_up = CancelGuard { link: self, id };
         let unsent = match self.queue.try_send(queued) {
             Ok(()) => None,
             Err(TrySendError::Full(queued)) => Some(Box::new(queued)),
@@ -330,13 +343,13 @@ impl Link {
 
 /// Unregisters a call when its caller stops waiting.
 struct CancelGuard<'a> {
-    calls: &'a Calls,
+    link: &'a Link,
     id: u64,
 }
 
 impl CancelGuard<'_> {
     fn now(&self) -> Option<bool> {
-        self.calls.leave(self.id)
+        self.link.calls.leave(self.id)
     }
 
     /// Disarms the guard of a completed call.
@@ -347,7 +360,11 @@ impl CancelGuard<'_> {
 
 impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
-        self.now();
+        if self.now() == Some(true)
+            && let Some(cancellations) = &self.link.cancellations
+        {
+            cancellations.add(self.id);
+        }
     }
 }
 
@@ -419,6 +436,7 @@ pub(super) mod tests {
             channel: Endpoint::from_static("http://127.0.0.1:1").connect_lazy(),
             queue,
             calls: Arc::new(Calls::new(Arc::from("nowhere"), Arc::default())),
+            cancellations: None,
             next_id: AtomicU64::new(1),
             is_confirmed: AtomicBool::new(false),
             denied: None,
@@ -505,6 +523,24 @@ pub(super) mod tests {
         assert_eq!(exempt.map(is_admitted), [true; 4]);
         let limited = [expire(When::AfterMs(1000), 1), expire(When::LeaseMs(1000), 2), delete("lock")];
         assert_eq!(limited.map(is_admitted), [false; 3]);
+    }
+
+    #[tokio::test]
+    async fn only_a_call_that_is_dropped_after_it_was_sent_is_reported_as_cancelled() {
+        let (mut link, queue) = stuck();
+        link.cancellations = Some(Arc::default());
+        let mut batcher =
+            CallBatcher { queue, carried: None, calls: link.calls.clone(), cancellations: link.cancellations.clone() };
+        let mut next = || futures::StreamExt::next(&mut batcher).now_or_never().flatten();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let begin = || link.begin("", |_| pipeline_call::Request::Get(GetRequest::default()), deadline.into(), false);
+        drop(begin());
+        assert_eq!(next(), None);
+        let sent = begin();
+        assert_eq!(next().map(|message| message.calls.len()), Some(1));
+        drop(sent);
+        assert_eq!(next(), Some(PipelineRequest { calls: Vec::new(), cancelled: vec![2] }));
+        assert_eq!(next(), None);
     }
 
     #[tokio::test]

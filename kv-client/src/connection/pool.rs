@@ -5,7 +5,6 @@
 //! Not here: the stream itself (pipeline).
 
 mod fresh;
-mod options;
 mod tenant_streams;
 
 use std::collections::HashMap;
@@ -27,12 +26,13 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::transport::Channel;
 
-pub use self::options::ConnectionOptions;
+pub use self::fresh::ConnectionId;
 use self::tenant_streams::TenantStreams;
 use super::authorizer::Authorizer;
 use super::calls::{pipeline_call, pipeline_reply};
 use super::circuit::{Admission, Circuit, WAIT_MIN};
 use super::error::{CREDENTIALS_WITHOUT_TLS, CallError, CallFailure, ConnectionError};
+use super::options::ConnectionOptions;
 use super::pipeline::{Link, Reader, describe};
 use super::timeouts::next_setup_timeout;
 
@@ -497,7 +497,7 @@ async fn open(
         Some(channel) => channel,
         None => new_channel(address, options, limit, &progress).await?,
     };
-    let opened = Link::open(address.clone(), channel, &options.credentials, options.compression, progress).await;
+    let opened = Link::open(address.clone(), channel, options, progress).await;
     opened.map_err(|status| if speaks_otherwise(&status) { NOT_GRPC.to_owned() } else { describe(&status) })
 }
 

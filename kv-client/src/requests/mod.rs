@@ -72,6 +72,7 @@ pub(crate) fn unexpected(response: &Response) -> Error {
         Response::Transact(_) => "transact",
         Response::DeleteRange(_) => "delete_range",
         Response::Increment(_) => "increment",
+        Response::Oversized(_) => "oversized",
         Response::Failure(_) => "failure",
     };
     let error = ServiceError::Foreign { code: tonic::Code::Internal, message: format!("unexpected {kind} response") };

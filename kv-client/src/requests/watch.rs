@@ -277,7 +277,7 @@ impl WatchState {
             let answer = self.watch.scope.core.pool.unless_closed(received.answers.message()).await;
             match answer.and_then(|answer| answer.ok()).flatten().and_then(|received| received.response) {
                 Some(Response::Changes(changes)) => self.take_in(changes),
-                Some(Response::Started(_)) => {}
+                Some(Response::Started(_) | Response::Blocked(_)) => {}
                 Some(Response::Ended(failure)) => {
                     self.broken();
                     let received = Explained::from_failure(failure);
@@ -402,6 +402,7 @@ impl WatchState {
             without_puts: self.watch.only == Some(EventFilter::Deletes),
             without_deletes: self.watch.only == Some(EventFilter::Puts),
             slots: self.watch.slots.map(Slots::to_pb),
+            credit_bytes: 0,
         };
         let start = pb::WatchRequest { watch_id: 1, request: Some(Request::Start(start)) };
         let asked = start_stream(&core.pool, channel, start, until);
@@ -430,7 +431,7 @@ impl WatchState {
                 Ok(())
             }
             Some(Response::Ended(failure)) => Err(CallFailure::Service(Explained::from_failure(failure))),
-            Some(Response::Changes(_)) | None => Err(late().into()),
+            Some(Response::Changes(_) | Response::Blocked(_)) | None => Err(late().into()),
         }
     }
 }

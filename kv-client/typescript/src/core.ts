@@ -91,6 +91,7 @@ export class Core {
             maintenance: false,
             usesDiskReserve: false,
             ingest: false,
+            responseBytesMax: 0,
             trace: undefined,
         };
     }

@@ -39,7 +39,10 @@ plugins:
       exclude_types:
           - kv.v1.KeyspaceIdentity
           - kv.v1.LeaseCaller
+          - kv.v1.OversizedResponse
           - kv.v1.ParticipateRequest
           - kv.v1.ParticipateResponse
           - kv.v1.TransactRequest
           - kv.v1.TransactResponse
+          - kv.v1.WatchBlocked
+          - kv.v1.WatchCredit

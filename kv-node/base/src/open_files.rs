@@ -22,7 +22,7 @@ struct Share {
 const TABLES: Share = Share { divisor: 4, max: 4096 };
 const MANY_TABLES: Share = Share { divisor: 16, max: 1 << 18 };
 
-/// For connections between nodes: three in each direction per peer.
+/// For connections between nodes: up to five in each direction per peer.
 const NODES: Share = Share { divisor: 8, max: 1024 };
 
 /// For HTTP connections, such as health probes.

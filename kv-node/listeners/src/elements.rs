@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     fn check(calls: Vec<PipelineCall>) -> Result<(), ServiceError> {
-        let message = PipelineRequest { calls }.encode_to_vec();
+        let message = PipelineRequest { calls, ..Default::default() }.encode_to_vec();
         let mut counter = ElementCounter::new("/kv.v1.KvService/Pipeline", message.len()).unwrap();
         message.chunks(1001).try_for_each(|piece| counter.feed(piece))
     }
@@ -238,7 +238,8 @@ mod tests {
         let feed = |path, message: Vec<u8>| ElementCounter::new(path, message.len()).unwrap().feed(&message);
         assert!(feed("/etcdserverpb.KV/Txn", large.encode_to_vec()).is_err());
         let request = Request::Etcd(EtcdRequest { header: None, call: Some(Box::new(Kind::Txn(large).into())) });
-        let one = PipelineRequest { calls: vec![PipelineCall { id: 1, request: Some(request) }] }.encode_to_vec();
+        let one = PipelineRequest { calls: vec![PipelineCall { id: 1, request: Some(request) }], ..Default::default() }
+            .encode_to_vec();
         assert!(feed("/kv.v1.KvService/Pipeline", one.repeat(19)).is_ok());
         assert!(feed("/kv.v1.KvService/Pipeline", one.repeat(21)).is_err());
     }

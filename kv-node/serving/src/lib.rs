@@ -16,3 +16,4 @@ pub mod watch;
 pub mod serve;
 pub mod requests;
 pub mod contention;
+mod peer_streams;

@@ -31,13 +31,13 @@ mod blocking;
 mod database;
 mod large_messages;
 mod large_rounds;
+mod peer_stream;
 mod queues;
 mod tasks;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::contention::redis_rounds::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN};
 use kv_memory::{Account, Owner};
 use kv_node_base::config::live::REDIS_VERSION;
 use kv_node_base::panics::supervise;
@@ -55,6 +55,7 @@ use self::execute::Executor;
 use self::stalled_shards::StalledShards;
 use self::submit::Submitter;
 use self::tasks::Tasks;
+use crate::contention::redis_rounds::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN};
 use crate::serve::Server;
 use crate::watch::Feeds;
 

@@ -259,7 +259,7 @@ macro_rules! kinds {
         pub fn response_bytes(response: &Response) -> usize {
             match response {
                 $(Response::$kind(response) => response.bytes(),)+
-                Response::Failure(_) => 0,
+                Response::Failure(_) | Response::Oversized(_) => 0,
             }
         }
     };

@@ -30,6 +30,7 @@ mod record;
 mod redis_deadlines;
 mod release_snapshot;
 mod requester;
+mod response_limit;
 mod routes;
 mod standby_leases;
 mod txn;
@@ -62,10 +63,12 @@ use tokio::time::Instant;
 
 use self::counters::CounterQueues;
 use self::forward::{ForwardFailure, RemoteTarget};
+pub(crate) use self::memory::forwarded_client;
 pub use self::policy::RequestUsage;
 use self::queries::Sender;
 use self::redis_deadlines::RedisDeadlines;
 pub use self::requester::Requester;
+use self::response_limit::{ResponseLimit, ResponseSizes};
 pub use self::txn::protocol;
 use self::txn::resolve::Coordinator;
 use crate::contention::Contention;
@@ -81,6 +84,7 @@ pub struct Server {
     coordinator: Arc<Coordinator>,
     counters: Arc<CounterQueues>,
     redis_deadlines: Arc<RedisDeadlines>,
+    response_sizes: Arc<ResponseSizes>,
 }
 
 /// The local replica that serves a request, with the routing state that selected it and the request's properties.
@@ -134,9 +138,10 @@ struct Admission {
 }
 
 /// The state of one execution of a request, across the nodes that it tries.
-struct Execution {
+struct Execution<'m> {
     search: LeaderSearch,
     properties: Properties,
+    limit: ResponseLimit<'m>,
 }
 
 /// A request's result. A response comes with the resources to hold until it is sent.
@@ -171,6 +176,7 @@ impl Server {
             contention: Arc::default(),
             coordinator: Arc::new(Coordinator::new()),
             counters: Arc::default(),
+            response_sizes: Arc::new(ResponseSizes::new()),
         }
     }
 
@@ -277,9 +283,9 @@ impl Server {
         result: Result<Response, ServiceError>,
     ) -> ControlFlow<Served, RequestFuture<'_>> {
         match result {
-            Ok(response) => {
-                let mut memory = self.response_memory();
-                match self.charge_response(&call, &response, &mut memory) {
+            Ok(mut response) => {
+                let mut memory = self.response_memory(&call.admission.sender);
+                match self.charge_response(&call, &mut response, &mut memory) {
                     Ok(()) => ControlFlow::Break(self.served(call, response, memory)),
                     Err(bytes) => ControlFlow::Continue(self.repeat(call, memory, bytes)),
                 }
@@ -357,26 +363,32 @@ impl Server {
     /// Returns a future that routes an admitted request and completes it.
     fn dispatch(&self, mut call: AdmittedRequest, tried: Vec<NodeId>) -> RequestFuture<'_> {
         Box::pin(async move {
-            let (memory, bytes) = match self.attempt(&mut call, tried).await {
-                Ok(response) => {
-                    let mut memory = self.response_memory();
-                    match self.charge_response(&call, &response, &mut memory) {
-                        Ok(()) => return self.served(call, response, memory),
-                        Err(bytes) => (memory, bytes),
-                    }
-                }
+            let mut memory = self.response_memory(&call.admission.sender);
+            let bytes = match self.attempt(&mut call, tried, &mut memory).await {
+                Ok(mut response) => match self.charge_response(&call, &mut response, &mut memory) {
+                    Ok(()) => return self.served(call, response, memory),
+                    Err(bytes) => bytes,
+                },
                 Err(error) => return self.failed(&call, error),
             };
             self.repeat(call, memory, bytes).await
         })
     }
 
-    /// Executes an admitted request once.
-    async fn attempt(&self, call: &mut AdmittedRequest, tried: Vec<NodeId>) -> Result<Response, ServiceError> {
+    /// Executes an admitted request once. `memory` is the reservation for a forwarded response.
+    async fn attempt(
+        &self,
+        call: &mut AdmittedRequest,
+        tried: Vec<NodeId>,
+        memory: &mut Charge,
+    ) -> Result<Response, ServiceError> {
         let deadline = call.admission.deadline;
         let space = &call.admission.space;
-        let mut execution =
-            Execution { search: LeaderSearch::new(deadline, tried), properties: call.admission.properties };
+        let mut execution = Execution {
+            search: LeaderSearch::new(deadline, tried),
+            properties: call.admission.properties,
+            limit: call.response_limit(memory),
+        };
         let result = match &call.admission.lease_check {
             None => self.execute_in(&mut execution, &call.request, space, deadline).await,
             // Boxed to keep the future small for all other requests.
@@ -439,22 +451,16 @@ impl Server {
         }
     }
 
-    /// Routes and executes a request until it has a result, or no node is left to try and it can be held no longer.
-    async fn execute(&self, request: &Request, space: &Space, deadline: Instant) -> Result<Response, ServiceError> {
-        let search = LeaderSearch::new(deadline, Vec::new());
-        self.execute_in(&mut Execution { search, properties: Properties::of(request) }, request, space, deadline).await
-    }
-
     /// Like [`Server::execute`], for a node's own request to a shard. A shard never passes to another keyspace.
     async fn execute_by_shard(&self, request: &Request, deadline: Instant) -> Result<Response, ServiceError> {
         let space = self.shared.routing(&self.shared.view.load()).space(requests::header(request))?;
         self.execute(request, &space, deadline).await
     }
 
-    /// Like [`Server::execute`], for a caller that reads the search afterwards.
+    /// Routes and executes a request until it has a result, or no node is left to try and it can be held no longer.
     async fn execute_in(
         &self,
-        Execution { search, properties }: &mut Execution,
+        Execution { search, properties, limit }: &mut Execution<'_>,
         request: &Request,
         space: &Space,
         deadline: Instant,
@@ -487,7 +493,7 @@ impl Server {
                     answer => break answer,
                 },
                 // These calls are boxed to keep the future small for local requests.
-                RouteStep::Forward(target) => match Box::pin(self.forward(&target, request, deadline)).await {
+                RouteStep::Forward(target) => match Box::pin(self.forward(&target, request, limit, deadline)).await {
                     Ok(response) => break Ok(response),
                     Err(ForwardFailure::Final(error)) => break Err(error),
                     Err(ForwardFailure::Reroute(outcome)) => {

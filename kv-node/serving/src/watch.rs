@@ -16,7 +16,10 @@ pub mod stream;
 mod delivery;
 mod watcher;
 mod part;
+mod relay;
+mod relay_inbox;
 mod relay_memory;
+mod credit;
 mod feed;
 mod outbox;
 mod marker;
@@ -39,12 +42,16 @@ use tokio_util::task::TaskTracker;
 
 use self::feed::Feed;
 use self::outbox::{Messages, Outbox};
+use self::relay_inbox::RelayInbox;
+use crate::peer_streams::PeerStreams;
 
 /// The change feeds of a node, one per watched shard.
 pub struct Feeds {
     shared: Arc<NodeShared>,
     metrics: Arc<EdgeMetrics>,
     feeds: Mutex<BTreeMap<ShardId, Arc<Feed>>>,
+    /// The streams on which other nodes serve the parts that have no local replica.
+    relays: PeerStreams<RelayInbox>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -58,7 +65,8 @@ impl Feeds {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        Arc::new(Self { shared, metrics, feeds: Mutex::default(), tasks, stop })
+        let relays = PeerStreams::new(tasks.clone(), stop.clone());
+        Arc::new(Self { shared, metrics, feeds: Mutex::default(), relays, tasks, stop })
     }
 
     /// Creates both ends of a watch stream for a connection, or for the node itself if `client` is 0.

@@ -150,7 +150,7 @@ impl Node {
             context.shutdown().await;
             failpoint!("stop.network");
             self.transport.shutdown().await;
-            self.shared.pool.close().await;
+            self.shared.peers.close().await;
             log::info!("stopping: engines");
             failpoint!("stop.flush");
             if let Err(error) = context.data().flush().await {

@@ -252,7 +252,8 @@ impl Call {
     pub(crate) async fn read_etcd(&self, keyspace: &str, call: shard::Call) -> Result<shard::Reply, Problem> {
         let encode = |header| {
             let request = pipeline_call::Request::Etcd(EtcdRequest { header, call: Some(Box::new(call.clone())) });
-            PipelineRequest { calls: vec![PipelineCall { id: 1, request: Some(request) }] }.encode_to_vec()
+            PipelineRequest { calls: vec![PipelineCall { id: 1, request: Some(request) }], ..Default::default() }
+                .encode_to_vec()
         };
         decode(self.attempts(PipelineRequest::PATH, keyspace, &encode, false).await?)
     }

@@ -194,6 +194,12 @@ impl Charge {
         self.try_small(bytes) || self.try_in_ledger(bytes, false)
     }
 
+    /// Like [`Self::try_resize`], for memory that may not be needed. A refusal is no reason to drop slow clients.
+    #[must_use]
+    pub fn try_speculate(&mut self, bytes: usize) -> bool {
+        self.try_small(bytes) || self.in_ledger(bytes, |ledger, id, bytes| ledger.try_resize(id, bytes, false))
+    }
+
     /// Like [`Self::try_resize`], but may take the overdraft.
     #[must_use]
     #[inline]

@@ -56,8 +56,8 @@ classes! {
     Queries "queries" 1,
     /// Responses and watch events that clients have not read yet.
     Responses "responses" 2,
-    /// Responses to requests that another node has forwarded. That node has reserved their memory and reads them at
-    /// once. In one class with `Responses`, two nodes could wait for each other.
+    /// Responses and watch events for another node, which has reserved their memory and reads them at once. In one class
+    /// with `Responses`, two nodes could wait for each other.
     ForwardedResponses "forwarded_responses" 1,
     /// The data of large Redis commands and scripts while the leader evaluates them.
     RedisRounds "redis_rounds" 1,
@@ -65,8 +65,7 @@ classes! {
     Requests "requests" 4,
     /// Lease renewals, and the requests of administrators and quiet tenants, if their own class refuses them.
     Priority "priority" 1,
-    /// The most that reads can return which this node has forwarded for its own use: those of the etcd frontend and of
-    /// Redis rounds. No client can delay their release.
+    /// Reservations for the responses to reads that this node forwards for its own use. No client can delay their release.
     RemoteReads "remote_reads" 0,
     /// The most that running disk reads can return. No client can delay their release.
     Reads "reads" 2,

@@ -17,7 +17,7 @@ fn operation(key: usize, value: usize) -> pb::WriteOperation {
 fn in_pipeline(operations: Vec<pb::WriteOperation>) -> usize {
     let batch = pb::BatchWriteRequest { operations, ..pb::BatchWriteRequest::default() };
     let call = pb::PipelineCall { id: u64::MAX, request: Some(pb::pipeline_call::Request::BatchWrite(batch)) };
-    pb::PipelineRequest { calls: vec![call] }.encoded_len()
+    pb::PipelineRequest { calls: vec![call], ..Default::default() }.encoded_len()
 }
 
 #[test]

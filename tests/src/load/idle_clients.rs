@@ -47,7 +47,7 @@ impl ClientKind {
             Self::GrpcStream => {
                 let mut kv = raw::kv(address).await?;
                 let calls = vec![PipelineCall { id: 1, request: Some(pipeline_call::Request::Get(get)) }];
-                let requests = stream::iter([PipelineRequest { calls }]).chain(stream::pending());
+                let requests = stream::iter([PipelineRequest { calls, ..Default::default() }]).chain(stream::pending());
                 let mut replies = kv.pipeline(requests).await?.into_inner();
                 replies.message().await?.context("the stream ended without a reply")?;
                 Ok(Box::new((kv, replies)))

@@ -166,7 +166,8 @@ async fn a_request_of_countless_empty_elements_is_refused_before_it_is_decoded()
     let node = DevNode::start(&mut DevNode::command()?).await?;
     let calls = vec![PipelineCall::default(); 20_000];
     let mut kv = raw::kv(&node.grpc).await?;
-    let mut replies = kv.pipeline(tokio_stream::iter([PipelineRequest { calls }])).await?.into_inner();
+    let mut replies =
+        kv.pipeline(tokio_stream::iter([PipelineRequest { calls, ..Default::default() }])).await?.into_inner();
     let refusal = replies.message().await.err().context("the calls were answered one by one")?;
     ensure!(refusal.message().contains("more than 16384 elements in a list"), "{refusal}");
     Ok(())

@@ -138,7 +138,7 @@ async fn pipeline(cluster: &Cluster) -> Result<()> {
         (Get(get("b")), false),
     ];
     let calls = (0..).zip(&requests).map(|(id, (request, _))| PipelineCall { id, request: Some(request.clone()) });
-    let messages = stream::iter([PipelineRequest { calls: calls.collect() }]);
+    let messages = stream::iter([PipelineRequest { calls: calls.collect(), ..Default::default() }]);
     let mut kv = raw::kv(&cluster.node(1).address()).await?;
     let mut replies = kv.pipeline(messages).await?.into_inner();
     let mut panicked = BTreeMap::new();

@@ -281,7 +281,8 @@ async fn a_write_that_exceeds_its_deadline_reports_a_correct_outcome() -> Result
         PipelineCall { id: n, request: Some(pipeline_call::Request::Put(put)) }
     };
     let calls = (0..500).map(call).collect();
-    let mut replies = kv.pipeline(tokio_stream::iter([PipelineRequest { calls }])).await?.into_inner();
+    let mut replies =
+        kv.pipeline(tokio_stream::iter([PipelineRequest { calls, ..Default::default() }])).await?.into_inner();
     let mut outcomes = std::collections::BTreeMap::new();
     while let Some(message) = replies.message().await? {
         for reply in message.replies {
@@ -408,7 +409,7 @@ async fn an_invalid_call_on_a_pipeline_does_not_affect_the_others() -> Result<()
             PipelineCall { id: 3, request: None },
             PipelineCall { id: 4, request: Some(get(WITNESS.into())) },
         ];
-        let requests = tokio_stream::iter([PipelineRequest { calls }]);
+        let requests = tokio_stream::iter([PipelineRequest { calls, ..Default::default() }]);
         let mut replies = kv.pipeline(requests).await?.into_inner();
         let mut seen = std::collections::BTreeMap::new();
         while let Some(message) = replies.message().await? {

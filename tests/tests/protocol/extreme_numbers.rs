@@ -110,7 +110,11 @@ async fn extreme_durations_and_commit_timestamps_are_refused_or_served() -> Resu
         ..Default::default()
     };
     let calls = vec![PipelineCall { id: 1, request: Some(pipeline_call::Request::Participate(finish)) }];
-    let mut replies = raw::kv(&address).await?.pipeline(stream::iter([PipelineRequest { calls }])).await?.into_inner();
+    let mut replies = raw::kv(&address)
+        .await?
+        .pipeline(stream::iter([PipelineRequest { calls, ..Default::default() }]))
+        .await?
+        .into_inner();
     let reply = timeout(HANG_TIMEOUT, replies.message()).await??.and_then(|mut message| message.replies.pop());
     let Some(pipeline_reply::Response::Failure(failure)) = reply.and_then(|reply| reply.response) else {
         bail!("the commit timestamp was accepted");

@@ -72,7 +72,8 @@ async fn by_pipeline(kv: &mut Kv, wanted: &BTreeSet<Bytes>) -> Result<BTreeSet<B
     let get = |key: &Bytes| pipeline_call::Request::Get(GetRequest { header: header(), key: key.clone(), read: None });
     let requests = wanted.iter().map(get).chain([pipeline_call::Request::Scan(scan()?)]);
     let calls = (0..).zip(requests).map(|(id, request)| PipelineCall { id, request: Some(request) }).collect();
-    let mut replies = kv.pipeline(tokio_stream::iter([PipelineRequest { calls }])).await?.into_inner();
+    let mut replies =
+        kv.pipeline(tokio_stream::iter([PipelineRequest { calls, ..Default::default() }])).await?.into_inner();
     let mut found = BTreeSet::new();
     while let Some(message) = replies.message().await.context("a message of replies")? {
         for reply in message.replies {

@@ -85,7 +85,7 @@ async fn send_and_disconnect(address: &str) {
         id,
         request: Some(pipeline_call::Request::Get(GetRequest { header: header(), key: "key".into(), read: None })),
     };
-    let requests = tokio_stream::iter([PipelineRequest { calls: (1..=20).map(get).collect() }]);
+    let requests = tokio_stream::iter([PipelineRequest { calls: (1..=20).map(get).collect(), ..Default::default() }]);
     // The response is dropped as soon as it starts, which closes the connection.
     let _ = kv.pipeline(requests).await;
 }

@@ -123,7 +123,8 @@ async fn every_service_reads_gzip_and_zstd_within_the_size_limits() -> Result<()
         caller.succeed(PUT, &[put(&keys[0], VALUE_BYTES_MAX).encode_to_vec()]).await?;
         let piped = [1, 2].map(|id| {
             let request = Some(pipeline_call::Request::Put(put(&keys[id], VALUE_BYTES_MAX)));
-            PipelineRequest { calls: vec![PipelineCall { id: id as u64, request }] }.encode_to_vec()
+            PipelineRequest { calls: vec![PipelineCall { id: id as u64, request }], ..Default::default() }
+                .encode_to_vec()
         });
         caller.succeed("/kv.v1.KvService/Pipeline", &piped).await?;
         for key in keys {

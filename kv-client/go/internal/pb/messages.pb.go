@@ -502,6 +502,7 @@ func (Consistency) EnumDescriptor() ([]byte, []int) {
 type PipelineRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Calls         []*PipelineCall        `protobuf:"bytes,1,rep,name=calls,proto3" json:"calls,omitempty"`
+	Cancelled     []uint64               `protobuf:"fixed64,2,rep,packed,name=cancelled,proto3" json:"cancelled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -539,6 +540,13 @@ func (*PipelineRequest) Descriptor() ([]byte, []int) {
 func (x *PipelineRequest) GetCalls() []*PipelineCall {
 	if x != nil {
 		return x.Calls
+	}
+	return nil
+}
+
+func (x *PipelineRequest) GetCancelled() []uint64 {
+	if x != nil {
+		return x.Cancelled
 	}
 	return nil
 }
@@ -754,6 +762,7 @@ type WatchRequest struct {
 	//
 	//	*WatchRequest_Start
 	//	*WatchRequest_Stop
+	//	*WatchRequest_Credit
 	Request       isWatchRequest_Request `protobuf_oneof:"request"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -821,6 +830,15 @@ func (x *WatchRequest) GetStop() *StopWatch {
 	return nil
 }
 
+func (x *WatchRequest) GetCredit() *WatchCredit {
+	if x != nil {
+		if x, ok := x.Request.(*WatchRequest_Credit); ok {
+			return x.Credit
+		}
+	}
+	return nil
+}
+
 type isWatchRequest_Request interface {
 	isWatchRequest_Request()
 }
@@ -833,9 +851,15 @@ type WatchRequest_Stop struct {
 	Stop *StopWatch `protobuf:"bytes,3,opt,name=stop,proto3,oneof"`
 }
 
+type WatchRequest_Credit struct {
+	Credit *WatchCredit `protobuf:"bytes,4,opt,name=credit,proto3,oneof"`
+}
+
 func (*WatchRequest_Start) isWatchRequest_Request() {}
 
 func (*WatchRequest_Stop) isWatchRequest_Request() {}
+
+func (*WatchRequest_Credit) isWatchRequest_Request() {}
 
 type WatchResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -845,6 +869,7 @@ type WatchResponse struct {
 	//	*WatchResponse_Started
 	//	*WatchResponse_Changes
 	//	*WatchResponse_Ended
+	//	*WatchResponse_Blocked
 	Response      isWatchResponse_Response `protobuf_oneof:"response"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -921,6 +946,15 @@ func (x *WatchResponse) GetEnded() *Failure {
 	return nil
 }
 
+func (x *WatchResponse) GetBlocked() *WatchBlocked {
+	if x != nil {
+		if x, ok := x.Response.(*WatchResponse_Blocked); ok {
+			return x.Blocked
+		}
+	}
+	return nil
+}
+
 type isWatchResponse_Response interface {
 	isWatchResponse_Response()
 }
@@ -937,11 +971,17 @@ type WatchResponse_Ended struct {
 	Ended *Failure `protobuf:"bytes,4,opt,name=ended,proto3,oneof"`
 }
 
+type WatchResponse_Blocked struct {
+	Blocked *WatchBlocked `protobuf:"bytes,5,opt,name=blocked,proto3,oneof"`
+}
+
 func (*WatchResponse_Started) isWatchResponse_Response() {}
 
 func (*WatchResponse_Changes) isWatchResponse_Response() {}
 
 func (*WatchResponse_Ended) isWatchResponse_Response() {}
+
+func (*WatchResponse_Blocked) isWatchResponse_Response() {}
 
 type RouteHint struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1802,6 +1842,7 @@ type PipelineReply struct {
 	//	*PipelineReply_Increment
 	//	*PipelineReply_Etcd
 	//	*PipelineReply_ReleaseSnapshot
+	//	*PipelineReply_Oversized
 	Response      isPipelineReply_Response `protobuf_oneof:"response"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1995,6 +2036,15 @@ func (x *PipelineReply) GetReleaseSnapshot() *ReleaseSnapshotResponse {
 	return nil
 }
 
+func (x *PipelineReply) GetOversized() *OversizedResponse {
+	if x != nil {
+		if x, ok := x.Response.(*PipelineReply_Oversized); ok {
+			return x.Oversized
+		}
+	}
+	return nil
+}
+
 type isPipelineReply_Response interface {
 	isPipelineReply_Response()
 }
@@ -2063,6 +2113,10 @@ type PipelineReply_ReleaseSnapshot struct {
 	ReleaseSnapshot *ReleaseSnapshotResponse `protobuf:"bytes,17,opt,name=release_snapshot,json=releaseSnapshot,proto3,oneof"`
 }
 
+type PipelineReply_Oversized struct {
+	Oversized *OversizedResponse `protobuf:"bytes,18,opt,name=oversized,proto3,oneof"`
+}
+
 func (*PipelineReply_Get) isPipelineReply_Response() {}
 
 func (*PipelineReply_Put) isPipelineReply_Response() {}
@@ -2095,6 +2149,8 @@ func (*PipelineReply_Etcd) isPipelineReply_Response() {}
 
 func (*PipelineReply_ReleaseSnapshot) isPipelineReply_Response() {}
 
+func (*PipelineReply_Oversized) isPipelineReply_Response() {}
+
 type RequestHeader struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId        string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -2115,6 +2171,7 @@ type RequestHeader struct {
 	UsesDiskReserve  bool                   `protobuf:"varint,16,opt,name=uses_disk_reserve,json=usesDiskReserve,proto3" json:"uses_disk_reserve,omitempty"`
 	Ingest           bool                   `protobuf:"varint,17,opt,name=ingest,proto3" json:"ingest,omitempty"`
 	KeyspaceIdentity *KeyspaceIdentity      `protobuf:"bytes,18,opt,name=keyspace_identity,json=keyspaceIdentity,proto3" json:"keyspace_identity,omitempty"`
+	ResponseBytesMax uint32                 `protobuf:"varint,19,opt,name=response_bytes_max,json=responseBytesMax,proto3" json:"response_bytes_max,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -2275,6 +2332,13 @@ func (x *RequestHeader) GetKeyspaceIdentity() *KeyspaceIdentity {
 	return nil
 }
 
+func (x *RequestHeader) GetResponseBytesMax() uint32 {
+	if x != nil {
+		return x.ResponseBytesMax
+	}
+	return 0
+}
+
 type ShardRoute struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ShardId       uint64                 `protobuf:"varint,1,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
@@ -2383,6 +2447,7 @@ type StartWatch struct {
 	WithoutPuts    bool              `protobuf:"varint,9,opt,name=without_puts,json=withoutPuts,proto3" json:"without_puts,omitempty"`
 	WithoutDeletes bool              `protobuf:"varint,10,opt,name=without_deletes,json=withoutDeletes,proto3" json:"without_deletes,omitempty"`
 	AfterTimestamp uint64            `protobuf:"varint,11,opt,name=after_timestamp,json=afterTimestamp,proto3" json:"after_timestamp,omitempty"`
+	CreditBytes    uint32            `protobuf:"varint,12,opt,name=credit_bytes,json=creditBytes,proto3" json:"credit_bytes,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -2507,6 +2572,13 @@ func (x *StartWatch) GetAfterTimestamp() uint64 {
 	return 0
 }
 
+func (x *StartWatch) GetCreditBytes() uint32 {
+	if x != nil {
+		return x.CreditBytes
+	}
+	return 0
+}
+
 type isStartWatch_Keys interface {
 	isStartWatch_Keys()
 }
@@ -2565,6 +2637,58 @@ func (*StopWatch) Descriptor() ([]byte, []int) {
 	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{20}
 }
 
+type WatchCredit struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ReturnedBytes uint32                 `protobuf:"varint,1,opt,name=returned_bytes,json=returnedBytes,proto3" json:"returned_bytes,omitempty"`
+	ReservedBytes uint64                 `protobuf:"varint,2,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchCredit) Reset() {
+	*x = WatchCredit{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchCredit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchCredit) ProtoMessage() {}
+
+func (x *WatchCredit) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchCredit.ProtoReflect.Descriptor instead.
+func (*WatchCredit) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *WatchCredit) GetReturnedBytes() uint32 {
+	if x != nil {
+		return x.ReturnedBytes
+	}
+	return 0
+}
+
+func (x *WatchCredit) GetReservedBytes() uint64 {
+	if x != nil {
+		return x.ReservedBytes
+	}
+	return 0
+}
+
 type WatchStarted struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Positions      []*WatchPosition       `protobuf:"bytes,1,rep,name=positions,proto3" json:"positions,omitempty"`
@@ -2575,7 +2699,7 @@ type WatchStarted struct {
 
 func (x *WatchStarted) Reset() {
 	*x = WatchStarted{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[21]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2587,7 +2711,7 @@ func (x *WatchStarted) String() string {
 func (*WatchStarted) ProtoMessage() {}
 
 func (x *WatchStarted) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[21]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2600,7 +2724,7 @@ func (x *WatchStarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStarted.ProtoReflect.Descriptor instead.
 func (*WatchStarted) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{21}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *WatchStarted) GetPositions() []*WatchPosition {
@@ -2629,7 +2753,7 @@ type WatchChanges struct {
 
 func (x *WatchChanges) Reset() {
 	*x = WatchChanges{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[22]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2641,7 +2765,7 @@ func (x *WatchChanges) String() string {
 func (*WatchChanges) ProtoMessage() {}
 
 func (x *WatchChanges) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[22]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2654,7 +2778,7 @@ func (x *WatchChanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchChanges.ProtoReflect.Descriptor instead.
 func (*WatchChanges) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{22}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *WatchChanges) GetChanges() []*KeyChange {
@@ -2696,7 +2820,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[23]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2708,7 +2832,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[23]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2721,7 +2845,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{23}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Failure) GetCode() int32 {
@@ -2743,6 +2867,50 @@ func (x *Failure) GetDetails() []*anypb.Any {
 		return x.Details
 	}
 	return nil
+}
+
+type WatchBlocked struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Bytes         uint64                 `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchBlocked) Reset() {
+	*x = WatchBlocked{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchBlocked) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchBlocked) ProtoMessage() {}
+
+func (x *WatchBlocked) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchBlocked.ProtoReflect.Descriptor instead.
+func (*WatchBlocked) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *WatchBlocked) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
 }
 
 type Keyspace struct {
@@ -2773,7 +2941,7 @@ type Keyspace struct {
 
 func (x *Keyspace) Reset() {
 	*x = Keyspace{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[24]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2785,7 +2953,7 @@ func (x *Keyspace) String() string {
 func (*Keyspace) ProtoMessage() {}
 
 func (x *Keyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[24]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2798,7 +2966,7 @@ func (x *Keyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Keyspace.ProtoReflect.Descriptor instead.
 func (*Keyspace) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{24}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Keyspace) GetKeyspaceId() uint32 {
@@ -2951,7 +3119,7 @@ type KeyspaceListing struct {
 
 func (x *KeyspaceListing) Reset() {
 	*x = KeyspaceListing{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[25]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2963,7 +3131,7 @@ func (x *KeyspaceListing) String() string {
 func (*KeyspaceListing) ProtoMessage() {}
 
 func (x *KeyspaceListing) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[25]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2976,7 +3144,7 @@ func (x *KeyspaceListing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceListing.ProtoReflect.Descriptor instead.
 func (*KeyspaceListing) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{25}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *KeyspaceListing) GetKeyspace() *Keyspace {
@@ -3004,7 +3172,7 @@ type GetRequest struct {
 
 func (x *GetRequest) Reset() {
 	*x = GetRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[26]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3016,7 +3184,7 @@ func (x *GetRequest) String() string {
 func (*GetRequest) ProtoMessage() {}
 
 func (x *GetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[26]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3029,7 +3197,7 @@ func (x *GetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRequest.ProtoReflect.Descriptor instead.
 func (*GetRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{26}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetRequest) GetHeader() *RequestHeader {
@@ -3065,7 +3233,7 @@ type PutRequest struct {
 
 func (x *PutRequest) Reset() {
 	*x = PutRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[27]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3077,7 +3245,7 @@ func (x *PutRequest) String() string {
 func (*PutRequest) ProtoMessage() {}
 
 func (x *PutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[27]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3090,7 +3258,7 @@ func (x *PutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutRequest.ProtoReflect.Descriptor instead.
 func (*PutRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{27}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *PutRequest) GetHeader() *RequestHeader {
@@ -3131,7 +3299,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[28]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3143,7 +3311,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[28]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3156,7 +3324,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{28}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DeleteRequest) GetHeader() *RequestHeader {
@@ -3185,7 +3353,7 @@ type CompareAndSetRequest struct {
 
 func (x *CompareAndSetRequest) Reset() {
 	*x = CompareAndSetRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[29]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3197,7 +3365,7 @@ func (x *CompareAndSetRequest) String() string {
 func (*CompareAndSetRequest) ProtoMessage() {}
 
 func (x *CompareAndSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[29]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3210,7 +3378,7 @@ func (x *CompareAndSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareAndSetRequest.ProtoReflect.Descriptor instead.
 func (*CompareAndSetRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{29}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CompareAndSetRequest) GetHeader() *RequestHeader {
@@ -3252,7 +3420,7 @@ type BatchGetRequest struct {
 
 func (x *BatchGetRequest) Reset() {
 	*x = BatchGetRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[30]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3264,7 +3432,7 @@ func (x *BatchGetRequest) String() string {
 func (*BatchGetRequest) ProtoMessage() {}
 
 func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[30]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3277,7 +3445,7 @@ func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetRequest.ProtoReflect.Descriptor instead.
 func (*BatchGetRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{30}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *BatchGetRequest) GetHeader() *RequestHeader {
@@ -3312,7 +3480,7 @@ type BatchWriteRequest struct {
 
 func (x *BatchWriteRequest) Reset() {
 	*x = BatchWriteRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[31]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3324,7 +3492,7 @@ func (x *BatchWriteRequest) String() string {
 func (*BatchWriteRequest) ProtoMessage() {}
 
 func (x *BatchWriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[31]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3337,7 +3505,7 @@ func (x *BatchWriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteRequest.ProtoReflect.Descriptor instead.
 func (*BatchWriteRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{31}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *BatchWriteRequest) GetHeader() *RequestHeader {
@@ -3382,7 +3550,7 @@ type ScanRequest struct {
 
 func (x *ScanRequest) Reset() {
 	*x = ScanRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[32]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3394,7 +3562,7 @@ func (x *ScanRequest) String() string {
 func (*ScanRequest) ProtoMessage() {}
 
 func (x *ScanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[32]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3407,7 +3575,7 @@ func (x *ScanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
 func (*ScanRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{32}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ScanRequest) GetHeader() *RequestHeader {
@@ -3527,7 +3695,7 @@ type ParticipateRequest struct {
 
 func (x *ParticipateRequest) Reset() {
 	*x = ParticipateRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[33]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3539,7 +3707,7 @@ func (x *ParticipateRequest) String() string {
 func (*ParticipateRequest) ProtoMessage() {}
 
 func (x *ParticipateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[33]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3552,7 +3720,7 @@ func (x *ParticipateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParticipateRequest.ProtoReflect.Descriptor instead.
 func (*ParticipateRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{33}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ParticipateRequest) GetHeader() *RequestHeader {
@@ -3693,7 +3861,7 @@ type TakeSnapshotRequest struct {
 
 func (x *TakeSnapshotRequest) Reset() {
 	*x = TakeSnapshotRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[34]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3705,7 +3873,7 @@ func (x *TakeSnapshotRequest) String() string {
 func (*TakeSnapshotRequest) ProtoMessage() {}
 
 func (x *TakeSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[34]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3718,7 +3886,7 @@ func (x *TakeSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*TakeSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{34}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TakeSnapshotRequest) GetHeader() *RequestHeader {
@@ -3759,7 +3927,7 @@ type TakeTurnRequest struct {
 
 func (x *TakeTurnRequest) Reset() {
 	*x = TakeTurnRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[35]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3771,7 +3939,7 @@ func (x *TakeTurnRequest) String() string {
 func (*TakeTurnRequest) ProtoMessage() {}
 
 func (x *TakeTurnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[35]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3784,7 +3952,7 @@ func (x *TakeTurnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeTurnRequest.ProtoReflect.Descriptor instead.
 func (*TakeTurnRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{35}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *TakeTurnRequest) GetHeader() *RequestHeader {
@@ -3813,7 +3981,7 @@ type TransactRequest struct {
 
 func (x *TransactRequest) Reset() {
 	*x = TransactRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[36]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3825,7 +3993,7 @@ func (x *TransactRequest) String() string {
 func (*TransactRequest) ProtoMessage() {}
 
 func (x *TransactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[36]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3838,7 +4006,7 @@ func (x *TransactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactRequest.ProtoReflect.Descriptor instead.
 func (*TransactRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{36}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *TransactRequest) GetHeader() *RequestHeader {
@@ -3884,7 +4052,7 @@ type DeleteRangeRequest struct {
 
 func (x *DeleteRangeRequest) Reset() {
 	*x = DeleteRangeRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[37]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3896,7 +4064,7 @@ func (x *DeleteRangeRequest) String() string {
 func (*DeleteRangeRequest) ProtoMessage() {}
 
 func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[37]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3909,7 +4077,7 @@ func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRangeRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{37}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *DeleteRangeRequest) GetHeader() *RequestHeader {
@@ -3973,7 +4141,7 @@ type IncrementRequest struct {
 
 func (x *IncrementRequest) Reset() {
 	*x = IncrementRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[38]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3985,7 +4153,7 @@ func (x *IncrementRequest) String() string {
 func (*IncrementRequest) ProtoMessage() {}
 
 func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[38]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3998,7 +4166,7 @@ func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementRequest.ProtoReflect.Descriptor instead.
 func (*IncrementRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{38}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *IncrementRequest) GetHeader() *RequestHeader {
@@ -4039,7 +4207,7 @@ type EtcdRequest struct {
 
 func (x *EtcdRequest) Reset() {
 	*x = EtcdRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4051,7 +4219,7 @@ func (x *EtcdRequest) String() string {
 func (*EtcdRequest) ProtoMessage() {}
 
 func (x *EtcdRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4064,7 +4232,7 @@ func (x *EtcdRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdRequest.ProtoReflect.Descriptor instead.
 func (*EtcdRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{39}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *EtcdRequest) GetHeader() *RequestHeader {
@@ -4094,7 +4262,7 @@ type ReleaseSnapshotRequest struct {
 
 func (x *ReleaseSnapshotRequest) Reset() {
 	*x = ReleaseSnapshotRequest{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4106,7 +4274,7 @@ func (x *ReleaseSnapshotRequest) String() string {
 func (*ReleaseSnapshotRequest) ProtoMessage() {}
 
 func (x *ReleaseSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4119,7 +4287,7 @@ func (x *ReleaseSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{40}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ReleaseSnapshotRequest) GetHeader() *RequestHeader {
@@ -4168,7 +4336,7 @@ type GetResponse struct {
 
 func (x *GetResponse) Reset() {
 	*x = GetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4180,7 +4348,7 @@ func (x *GetResponse) String() string {
 func (*GetResponse) ProtoMessage() {}
 
 func (x *GetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4193,7 +4361,7 @@ func (x *GetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResponse.ProtoReflect.Descriptor instead.
 func (*GetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{41}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *GetResponse) GetHeader() *ResponseHeader {
@@ -4227,7 +4395,7 @@ type PutResponse struct {
 
 func (x *PutResponse) Reset() {
 	*x = PutResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4239,7 +4407,7 @@ func (x *PutResponse) String() string {
 func (*PutResponse) ProtoMessage() {}
 
 func (x *PutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4252,7 +4420,7 @@ func (x *PutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutResponse.ProtoReflect.Descriptor instead.
 func (*PutResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{42}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *PutResponse) GetHeader() *ResponseHeader {
@@ -4280,7 +4448,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4292,7 +4460,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4305,7 +4473,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{43}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DeleteResponse) GetHeader() *ResponseHeader {
@@ -4341,7 +4509,7 @@ type CompareAndSetResponse struct {
 
 func (x *CompareAndSetResponse) Reset() {
 	*x = CompareAndSetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4353,7 +4521,7 @@ func (x *CompareAndSetResponse) String() string {
 func (*CompareAndSetResponse) ProtoMessage() {}
 
 func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4366,7 +4534,7 @@ func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareAndSetResponse.ProtoReflect.Descriptor instead.
 func (*CompareAndSetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{44}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *CompareAndSetResponse) GetHeader() *ResponseHeader {
@@ -4407,7 +4575,7 @@ type BatchGetResponse struct {
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4419,7 +4587,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4432,7 +4600,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{45}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *BatchGetResponse) GetHeader() *ResponseHeader {
@@ -4465,7 +4633,7 @@ type BatchWriteResponse struct {
 
 func (x *BatchWriteResponse) Reset() {
 	*x = BatchWriteResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4477,7 +4645,7 @@ func (x *BatchWriteResponse) String() string {
 func (*BatchWriteResponse) ProtoMessage() {}
 
 func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4490,7 +4658,7 @@ func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteResponse.ProtoReflect.Descriptor instead.
 func (*BatchWriteResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{46}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *BatchWriteResponse) GetHeader() *ResponseHeader {
@@ -4564,7 +4732,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4576,7 +4744,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4589,7 +4757,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{47}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ScanResponse) GetHeader() *ResponseHeader {
@@ -4659,7 +4827,7 @@ type ParticipateResponse struct {
 
 func (x *ParticipateResponse) Reset() {
 	*x = ParticipateResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4671,7 +4839,7 @@ func (x *ParticipateResponse) String() string {
 func (*ParticipateResponse) ProtoMessage() {}
 
 func (x *ParticipateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4684,7 +4852,7 @@ func (x *ParticipateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParticipateResponse.ProtoReflect.Descriptor instead.
 func (*ParticipateResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{48}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ParticipateResponse) GetHeader() *ResponseHeader {
@@ -4767,7 +4935,7 @@ type TakeSnapshotResponse struct {
 
 func (x *TakeSnapshotResponse) Reset() {
 	*x = TakeSnapshotResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4779,7 +4947,7 @@ func (x *TakeSnapshotResponse) String() string {
 func (*TakeSnapshotResponse) ProtoMessage() {}
 
 func (x *TakeSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4792,7 +4960,7 @@ func (x *TakeSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*TakeSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{49}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *TakeSnapshotResponse) GetHeader() *ResponseHeader {
@@ -4818,7 +4986,7 @@ type TakeTurnResponse struct {
 
 func (x *TakeTurnResponse) Reset() {
 	*x = TakeTurnResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4830,7 +4998,7 @@ func (x *TakeTurnResponse) String() string {
 func (*TakeTurnResponse) ProtoMessage() {}
 
 func (x *TakeTurnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4843,7 +5011,7 @@ func (x *TakeTurnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeTurnResponse.ProtoReflect.Descriptor instead.
 func (*TakeTurnResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{50}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *TakeTurnResponse) GetHeader() *ResponseHeader {
@@ -4865,7 +5033,7 @@ type TransactResponse struct {
 
 func (x *TransactResponse) Reset() {
 	*x = TransactResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4877,7 +5045,7 @@ func (x *TransactResponse) String() string {
 func (*TransactResponse) ProtoMessage() {}
 
 func (x *TransactResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4890,7 +5058,7 @@ func (x *TransactResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactResponse.ProtoReflect.Descriptor instead.
 func (*TransactResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{51}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *TransactResponse) GetHeader() *ResponseHeader {
@@ -4934,7 +5102,7 @@ type DeleteRangeResponse struct {
 
 func (x *DeleteRangeResponse) Reset() {
 	*x = DeleteRangeResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4946,7 +5114,7 @@ func (x *DeleteRangeResponse) String() string {
 func (*DeleteRangeResponse) ProtoMessage() {}
 
 func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4959,7 +5127,7 @@ func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRangeResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{52}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *DeleteRangeResponse) GetHeader() *ResponseHeader {
@@ -5008,7 +5176,7 @@ type IncrementResponse struct {
 
 func (x *IncrementResponse) Reset() {
 	*x = IncrementResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5020,7 +5188,7 @@ func (x *IncrementResponse) String() string {
 func (*IncrementResponse) ProtoMessage() {}
 
 func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5033,7 +5201,7 @@ func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementResponse.ProtoReflect.Descriptor instead.
 func (*IncrementResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{53}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *IncrementResponse) GetHeader() *ResponseHeader {
@@ -5067,7 +5235,7 @@ type EtcdResponse struct {
 
 func (x *EtcdResponse) Reset() {
 	*x = EtcdResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5079,7 +5247,7 @@ func (x *EtcdResponse) String() string {
 func (*EtcdResponse) ProtoMessage() {}
 
 func (x *EtcdResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5092,7 +5260,7 @@ func (x *EtcdResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdResponse.ProtoReflect.Descriptor instead.
 func (*EtcdResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{54}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *EtcdResponse) GetHeader() *ResponseHeader {
@@ -5118,7 +5286,7 @@ type ReleaseSnapshotResponse struct {
 
 func (x *ReleaseSnapshotResponse) Reset() {
 	*x = ReleaseSnapshotResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5130,7 +5298,7 @@ func (x *ReleaseSnapshotResponse) String() string {
 func (*ReleaseSnapshotResponse) ProtoMessage() {}
 
 func (x *ReleaseSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5143,7 +5311,7 @@ func (x *ReleaseSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{55}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ReleaseSnapshotResponse) GetHeader() *ResponseHeader {
@@ -5151,6 +5319,50 @@ func (x *ReleaseSnapshotResponse) GetHeader() *ResponseHeader {
 		return x.Header
 	}
 	return nil
+}
+
+type OversizedResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Bytes         uint64                 `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OversizedResponse) Reset() {
+	*x = OversizedResponse{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OversizedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OversizedResponse) ProtoMessage() {}
+
+func (x *OversizedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OversizedResponse.ProtoReflect.Descriptor instead.
+func (*OversizedResponse) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{58}
+}
+
+func (x *OversizedResponse) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
 }
 
 type Session struct {
@@ -5164,7 +5376,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5176,7 +5388,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5189,7 +5401,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{56}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *Session) GetClientId() []byte {
@@ -5225,7 +5437,7 @@ type TraceContext struct {
 
 func (x *TraceContext) Reset() {
 	*x = TraceContext{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5237,7 +5449,7 @@ func (x *TraceContext) String() string {
 func (*TraceContext) ProtoMessage() {}
 
 func (x *TraceContext) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5250,7 +5462,7 @@ func (x *TraceContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceContext.ProtoReflect.Descriptor instead.
 func (*TraceContext) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{57}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *TraceContext) GetTraceHigh() uint64 {
@@ -5293,7 +5505,7 @@ type LeaseCaller struct {
 
 func (x *LeaseCaller) Reset() {
 	*x = LeaseCaller{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5305,7 +5517,7 @@ func (x *LeaseCaller) String() string {
 func (*LeaseCaller) ProtoMessage() {}
 
 func (x *LeaseCaller) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5318,7 +5530,7 @@ func (x *LeaseCaller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseCaller.ProtoReflect.Descriptor instead.
 func (*LeaseCaller) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{58}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *LeaseCaller) GetUser() uint64 {
@@ -5359,7 +5571,7 @@ type KeyspaceIdentity struct {
 
 func (x *KeyspaceIdentity) Reset() {
 	*x = KeyspaceIdentity{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5371,7 +5583,7 @@ func (x *KeyspaceIdentity) String() string {
 func (*KeyspaceIdentity) ProtoMessage() {}
 
 func (x *KeyspaceIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5384,7 +5596,7 @@ func (x *KeyspaceIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceIdentity.ProtoReflect.Descriptor instead.
 func (*KeyspaceIdentity) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{59}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *KeyspaceIdentity) GetId() uint32 {
@@ -5412,7 +5624,7 @@ type RouteReplica struct {
 
 func (x *RouteReplica) Reset() {
 	*x = RouteReplica{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5424,7 +5636,7 @@ func (x *RouteReplica) String() string {
 func (*RouteReplica) ProtoMessage() {}
 
 func (x *RouteReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5437,7 +5649,7 @@ func (x *RouteReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteReplica.ProtoReflect.Descriptor instead.
 func (*RouteReplica) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{60}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RouteReplica) GetNodeId() uint64 {
@@ -5471,7 +5683,7 @@ type UserRange struct {
 
 func (x *UserRange) Reset() {
 	*x = UserRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5483,7 +5695,7 @@ func (x *UserRange) String() string {
 func (*UserRange) ProtoMessage() {}
 
 func (x *UserRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5496,7 +5708,7 @@ func (x *UserRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserRange.ProtoReflect.Descriptor instead.
 func (*UserRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{61}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *UserRange) GetStart() []byte {
@@ -5524,7 +5736,7 @@ type WatchPosition struct {
 
 func (x *WatchPosition) Reset() {
 	*x = WatchPosition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5536,7 +5748,7 @@ func (x *WatchPosition) String() string {
 func (*WatchPosition) ProtoMessage() {}
 
 func (x *WatchPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5549,7 +5761,7 @@ func (x *WatchPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPosition.ProtoReflect.Descriptor instead.
 func (*WatchPosition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{62}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *WatchPosition) GetStart() []byte {
@@ -5583,7 +5795,7 @@ type SlotRange struct {
 
 func (x *SlotRange) Reset() {
 	*x = SlotRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5595,7 +5807,7 @@ func (x *SlotRange) String() string {
 func (*SlotRange) ProtoMessage() {}
 
 func (x *SlotRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5608,7 +5820,7 @@ func (x *SlotRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRange.ProtoReflect.Descriptor instead.
 func (*SlotRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{63}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *SlotRange) GetFirst() uint32 {
@@ -5637,7 +5849,7 @@ type KeyChange struct {
 
 func (x *KeyChange) Reset() {
 	*x = KeyChange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5649,7 +5861,7 @@ func (x *KeyChange) String() string {
 func (*KeyChange) ProtoMessage() {}
 
 func (x *KeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5662,7 +5874,7 @@ func (x *KeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChange.ProtoReflect.Descriptor instead.
 func (*KeyChange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{64}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *KeyChange) GetEntry() *KeyValue {
@@ -5705,7 +5917,7 @@ type KeyspaceLink struct {
 
 func (x *KeyspaceLink) Reset() {
 	*x = KeyspaceLink{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5717,7 +5929,7 @@ func (x *KeyspaceLink) String() string {
 func (*KeyspaceLink) ProtoMessage() {}
 
 func (x *KeyspaceLink) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5730,7 +5942,7 @@ func (x *KeyspaceLink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceLink.ProtoReflect.Descriptor instead.
 func (*KeyspaceLink) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{65}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *KeyspaceLink) GetRole() LinkRole {
@@ -5773,7 +5985,7 @@ type KeyspaceLineage struct {
 
 func (x *KeyspaceLineage) Reset() {
 	*x = KeyspaceLineage{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5785,7 +5997,7 @@ func (x *KeyspaceLineage) String() string {
 func (*KeyspaceLineage) ProtoMessage() {}
 
 func (x *KeyspaceLineage) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5798,7 +6010,7 @@ func (x *KeyspaceLineage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceLineage.ProtoReflect.Descriptor instead.
 func (*KeyspaceLineage) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{66}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *KeyspaceLineage) GetGeneration() uint64 {
@@ -5842,7 +6054,7 @@ type EtcdKeyspace struct {
 
 func (x *EtcdKeyspace) Reset() {
 	*x = EtcdKeyspace{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5854,7 +6066,7 @@ func (x *EtcdKeyspace) String() string {
 func (*EtcdKeyspace) ProtoMessage() {}
 
 func (x *EtcdKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5867,7 +6079,7 @@ func (x *EtcdKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdKeyspace.ProtoReflect.Descriptor instead.
 func (*EtcdKeyspace) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{67}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *EtcdKeyspace) GetGeneration() uint64 {
@@ -5914,7 +6126,7 @@ type VoterSet struct {
 
 func (x *VoterSet) Reset() {
 	*x = VoterSet{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5926,7 +6138,7 @@ func (x *VoterSet) String() string {
 func (*VoterSet) ProtoMessage() {}
 
 func (x *VoterSet) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5939,7 +6151,7 @@ func (x *VoterSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VoterSet.ProtoReflect.Descriptor instead.
 func (*VoterSet) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{68}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *VoterSet) GetNodeIds() []uint64 {
@@ -5961,7 +6173,7 @@ type ReadOptions struct {
 
 func (x *ReadOptions) Reset() {
 	*x = ReadOptions{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5973,7 +6185,7 @@ func (x *ReadOptions) String() string {
 func (*ReadOptions) ProtoMessage() {}
 
 func (x *ReadOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5986,7 +6198,7 @@ func (x *ReadOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadOptions.ProtoReflect.Descriptor instead.
 func (*ReadOptions) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{69}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ReadOptions) GetConsistency() Consistency {
@@ -6032,7 +6244,7 @@ type Expiry struct {
 
 func (x *Expiry) Reset() {
 	*x = Expiry{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6044,7 +6256,7 @@ func (x *Expiry) String() string {
 func (*Expiry) ProtoMessage() {}
 
 func (x *Expiry) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6057,7 +6269,7 @@ func (x *Expiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Expiry.ProtoReflect.Descriptor instead.
 func (*Expiry) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{70}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *Expiry) GetWhen() isExpiry_When {
@@ -6151,7 +6363,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6163,7 +6375,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6176,7 +6388,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{71}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *Condition) GetKey() []byte {
@@ -6332,7 +6544,7 @@ type WriteOperation struct {
 
 func (x *WriteOperation) Reset() {
 	*x = WriteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6344,7 +6556,7 @@ func (x *WriteOperation) String() string {
 func (*WriteOperation) ProtoMessage() {}
 
 func (x *WriteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6357,7 +6569,7 @@ func (x *WriteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOperation.ProtoReflect.Descriptor instead.
 func (*WriteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{72}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *WriteOperation) GetOperation() isWriteOperation_Operation {
@@ -6441,7 +6653,7 @@ type KeptRange struct {
 
 func (x *KeptRange) Reset() {
 	*x = KeptRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6453,7 +6665,7 @@ func (x *KeptRange) String() string {
 func (*KeptRange) ProtoMessage() {}
 
 func (x *KeptRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6466,7 +6678,7 @@ func (x *KeptRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptRange.ProtoReflect.Descriptor instead.
 func (*KeptRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{73}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *KeptRange) GetStart() []byte {
@@ -6495,7 +6707,7 @@ type SnapshotPin struct {
 
 func (x *SnapshotPin) Reset() {
 	*x = SnapshotPin{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6507,7 +6719,7 @@ func (x *SnapshotPin) String() string {
 func (*SnapshotPin) ProtoMessage() {}
 
 func (x *SnapshotPin) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6520,7 +6732,7 @@ func (x *SnapshotPin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotPin.ProtoReflect.Descriptor instead.
 func (*SnapshotPin) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{74}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *SnapshotPin) GetId() uint64 {
@@ -6560,7 +6772,7 @@ type EtcdCall struct {
 
 func (x *EtcdCall) Reset() {
 	*x = EtcdCall{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6572,7 +6784,7 @@ func (x *EtcdCall) String() string {
 func (*EtcdCall) ProtoMessage() {}
 
 func (x *EtcdCall) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6585,7 +6797,7 @@ func (x *EtcdCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdCall.ProtoReflect.Descriptor instead.
 func (*EtcdCall) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{75}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *EtcdCall) GetUnused() []*EtcdCall {
@@ -6607,7 +6819,7 @@ type ResponseHeader struct {
 
 func (x *ResponseHeader) Reset() {
 	*x = ResponseHeader{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6619,7 +6831,7 @@ func (x *ResponseHeader) String() string {
 func (*ResponseHeader) ProtoMessage() {}
 
 func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6632,7 +6844,7 @@ func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResponseHeader.ProtoReflect.Descriptor instead.
 func (*ResponseHeader) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{76}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *ResponseHeader) GetShardId() uint64 {
@@ -6679,7 +6891,7 @@ type KeyValue struct {
 
 func (x *KeyValue) Reset() {
 	*x = KeyValue{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6691,7 +6903,7 @@ func (x *KeyValue) String() string {
 func (*KeyValue) ProtoMessage() {}
 
 func (x *KeyValue) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6704,7 +6916,7 @@ func (x *KeyValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValue.ProtoReflect.Descriptor instead.
 func (*KeyValue) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{77}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *KeyValue) GetKey() []byte {
@@ -6774,7 +6986,7 @@ type BoundViolation struct {
 
 func (x *BoundViolation) Reset() {
 	*x = BoundViolation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6786,7 +6998,7 @@ func (x *BoundViolation) String() string {
 func (*BoundViolation) ProtoMessage() {}
 
 func (x *BoundViolation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6799,7 +7011,7 @@ func (x *BoundViolation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BoundViolation.ProtoReflect.Descriptor instead.
 func (*BoundViolation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{78}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *BoundViolation) GetOperation() uint32 {
@@ -6833,7 +7045,7 @@ type ScannedRange struct {
 
 func (x *ScannedRange) Reset() {
 	*x = ScannedRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6845,7 +7057,7 @@ func (x *ScannedRange) String() string {
 func (*ScannedRange) ProtoMessage() {}
 
 func (x *ScannedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6858,7 +7070,7 @@ func (x *ScannedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScannedRange.ProtoReflect.Descriptor instead.
 func (*ScannedRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{79}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *ScannedRange) GetStart() []byte {
@@ -6885,7 +7097,7 @@ type RefusedAdd struct {
 
 func (x *RefusedAdd) Reset() {
 	*x = RefusedAdd{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6897,7 +7109,7 @@ func (x *RefusedAdd) String() string {
 func (*RefusedAdd) ProtoMessage() {}
 
 func (x *RefusedAdd) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6910,7 +7122,7 @@ func (x *RefusedAdd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefusedAdd.ProtoReflect.Descriptor instead.
 func (*RefusedAdd) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{80}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *RefusedAdd) GetPosition() uint32 {
@@ -6936,7 +7148,7 @@ type EtcdReply struct {
 
 func (x *EtcdReply) Reset() {
 	*x = EtcdReply{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6948,7 +7160,7 @@ func (x *EtcdReply) String() string {
 func (*EtcdReply) ProtoMessage() {}
 
 func (x *EtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6961,7 +7173,7 @@ func (x *EtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdReply.ProtoReflect.Descriptor instead.
 func (*EtcdReply) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{81}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *EtcdReply) GetUnused() []*EtcdReply {
@@ -6983,7 +7195,7 @@ type PutOperation struct {
 
 func (x *PutOperation) Reset() {
 	*x = PutOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6995,7 +7207,7 @@ func (x *PutOperation) String() string {
 func (*PutOperation) ProtoMessage() {}
 
 func (x *PutOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7008,7 +7220,7 @@ func (x *PutOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOperation.ProtoReflect.Descriptor instead.
 func (*PutOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{82}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *PutOperation) GetKey() []byte {
@@ -7048,7 +7260,7 @@ type DeleteOperation struct {
 
 func (x *DeleteOperation) Reset() {
 	*x = DeleteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7060,7 +7272,7 @@ func (x *DeleteOperation) String() string {
 func (*DeleteOperation) ProtoMessage() {}
 
 func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7073,7 +7285,7 @@ func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOperation.ProtoReflect.Descriptor instead.
 func (*DeleteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{83}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *DeleteOperation) GetKey() []byte {
@@ -7093,7 +7305,7 @@ type ExpireOperation struct {
 
 func (x *ExpireOperation) Reset() {
 	*x = ExpireOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7105,7 +7317,7 @@ func (x *ExpireOperation) String() string {
 func (*ExpireOperation) ProtoMessage() {}
 
 func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[84]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7118,7 +7330,7 @@ func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOperation.ProtoReflect.Descriptor instead.
 func (*ExpireOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{84}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *ExpireOperation) GetKey() []byte {
@@ -7149,7 +7361,7 @@ type AddOperation struct {
 
 func (x *AddOperation) Reset() {
 	*x = AddOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[85]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7161,7 +7373,7 @@ func (x *AddOperation) String() string {
 func (*AddOperation) ProtoMessage() {}
 
 func (x *AddOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[85]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7174,7 +7386,7 @@ func (x *AddOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddOperation.ProtoReflect.Descriptor instead.
 func (*AddOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{85}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *AddOperation) GetKey() []byte {
@@ -7229,7 +7441,7 @@ type EtcdVersion struct {
 
 func (x *EtcdVersion) Reset() {
 	*x = EtcdVersion{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[86]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7241,7 +7453,7 @@ func (x *EtcdVersion) String() string {
 func (*EtcdVersion) ProtoMessage() {}
 
 func (x *EtcdVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[86]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7254,7 +7466,7 @@ func (x *EtcdVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdVersion.ProtoReflect.Descriptor instead.
 func (*EtcdVersion) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{86}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *EtcdVersion) GetCreateRevision() int64 {
@@ -7275,9 +7487,10 @@ var File_example_com_kv_internal_pb_messages_proto protoreflect.FileDescriptor
 
 const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\n" +
-	")example.com/kv/internal/pb/messages.proto\x12\x13example.kv.internal\x1a\x19google/protobuf/any.proto\"J\n" +
+	")example.com/kv/internal/pb/messages.proto\x12\x13example.kv.internal\x1a\x19google/protobuf/any.proto\"h\n" +
 	"\x0fPipelineRequest\x127\n" +
-	"\x05calls\x18\x01 \x03(\v2!.example.kv.internal.PipelineCallR\x05calls\"m\n" +
+	"\x05calls\x18\x01 \x03(\v2!.example.kv.internal.PipelineCallR\x05calls\x12\x1c\n" +
+	"\tcancelled\x18\x02 \x03(\x06R\tcancelled\"m\n" +
 	"\x10PipelineResponse\x12<\n" +
 	"\areplies\x18\x01 \x03(\v2\".example.kv.internal.PipelineReplyR\areplies\x12\x1b\n" +
 	"\tcalls_max\x18\x02 \x01(\rR\bcallsMax\"O\n" +
@@ -7297,17 +7510,19 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\t \x01(\x04H\x00R\n" +
 	"generation\x88\x01\x01B\r\n" +
-	"\v_generation\"\xa3\x01\n" +
+	"\v_generation\"\xdf\x01\n" +
 	"\fWatchRequest\x12\x19\n" +
 	"\bwatch_id\x18\x01 \x01(\x04R\awatchId\x127\n" +
 	"\x05start\x18\x02 \x01(\v2\x1f.example.kv.internal.StartWatchH\x00R\x05start\x124\n" +
-	"\x04stop\x18\x03 \x01(\v2\x1e.example.kv.internal.StopWatchH\x00R\x04stopB\t\n" +
-	"\arequest\"\xea\x01\n" +
+	"\x04stop\x18\x03 \x01(\v2\x1e.example.kv.internal.StopWatchH\x00R\x04stop\x12:\n" +
+	"\x06credit\x18\x04 \x01(\v2 .example.kv.internal.WatchCreditH\x00R\x06creditB\t\n" +
+	"\arequest\"\xa9\x02\n" +
 	"\rWatchResponse\x12\x19\n" +
 	"\bwatch_id\x18\x01 \x01(\x04R\awatchId\x12=\n" +
 	"\astarted\x18\x02 \x01(\v2!.example.kv.internal.WatchStartedH\x00R\astarted\x12=\n" +
 	"\achanges\x18\x03 \x01(\v2!.example.kv.internal.WatchChangesH\x00R\achanges\x124\n" +
-	"\x05ended\x18\x04 \x01(\v2\x1c.example.kv.internal.FailureH\x00R\x05endedB\n" +
+	"\x05ended\x18\x04 \x01(\v2\x1c.example.kv.internal.FailureH\x00R\x05ended\x12=\n" +
+	"\ablocked\x18\x05 \x01(\v2!.example.kv.internal.WatchBlockedH\x00R\ablockedB\n" +
 	"\n" +
 	"\bresponse\"}\n" +
 	"\tRouteHint\x125\n" +
@@ -7375,7 +7590,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\tincrement\x18\x0e \x01(\v2%.example.kv.internal.IncrementRequestH\x00R\tincrement\x126\n" +
 	"\x04etcd\x18\x0f \x01(\v2 .example.kv.internal.EtcdRequestH\x00R\x04etcd\x12X\n" +
 	"\x10release_snapshot\x18\x10 \x01(\v2+.example.kv.internal.ReleaseSnapshotRequestH\x00R\x0freleaseSnapshotB\t\n" +
-	"\arequest\"\x87\t\n" +
+	"\arequest\"\xcf\t\n" +
 	"\rPipelineReply\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x124\n" +
 	"\x03get\x18\x02 \x01(\v2 .example.kv.internal.GetResponseH\x00R\x03get\x124\n" +
@@ -7395,9 +7610,10 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\fdelete_range\x18\x0e \x01(\v2(.example.kv.internal.DeleteRangeResponseH\x00R\vdeleteRange\x12F\n" +
 	"\tincrement\x18\x0f \x01(\v2&.example.kv.internal.IncrementResponseH\x00R\tincrement\x127\n" +
 	"\x04etcd\x18\x10 \x01(\v2!.example.kv.internal.EtcdResponseH\x00R\x04etcd\x12Y\n" +
-	"\x10release_snapshot\x18\x11 \x01(\v2,.example.kv.internal.ReleaseSnapshotResponseH\x00R\x0freleaseSnapshotB\n" +
+	"\x10release_snapshot\x18\x11 \x01(\v2,.example.kv.internal.ReleaseSnapshotResponseH\x00R\x0freleaseSnapshot\x12F\n" +
+	"\toversized\x18\x12 \x01(\v2&.example.kv.internal.OversizedResponseH\x00R\toversizedB\n" +
 	"\n" +
-	"\bresponse\"\xc8\x05\n" +
+	"\bresponse\"\xf6\x05\n" +
 	"\rRequestHeader\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1a\n" +
@@ -7420,7 +7636,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\vmaintenance\x18\x0f \x01(\bR\vmaintenance\x12*\n" +
 	"\x11uses_disk_reserve\x18\x10 \x01(\bR\x0fusesDiskReserve\x12\x16\n" +
 	"\x06ingest\x18\x11 \x01(\bR\x06ingest\x12R\n" +
-	"\x11keyspace_identity\x18\x12 \x01(\v2%.example.kv.internal.KeyspaceIdentityR\x10keyspaceIdentity\"\xeb\x01\n" +
+	"\x11keyspace_identity\x18\x12 \x01(\v2%.example.kv.internal.KeyspaceIdentityR\x10keyspaceIdentity\x12,\n" +
+	"\x12response_bytes_max\x18\x13 \x01(\rR\x10responseBytesMax\"\xeb\x01\n" +
 	"\n" +
 	"ShardRoute\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
@@ -7430,7 +7647,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x0eleader_node_id\x18\x05 \x01(\x04R\fleaderNodeId\x12=\n" +
 	"\breplicas\x18\x06 \x03(\v2!.example.kv.internal.RouteReplicaR\breplicas\x12\x1f\n" +
 	"\vkeyspace_id\x18\a \x01(\rR\n" +
-	"keyspaceId\"\xd4\x03\n" +
+	"keyspaceId\"\xf7\x03\n" +
 	"\n" +
 	"StartWatch\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x12\n" +
@@ -7444,9 +7661,13 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\fwithout_puts\x18\t \x01(\bR\vwithoutPuts\x12'\n" +
 	"\x0fwithout_deletes\x18\n" +
 	" \x01(\bR\x0ewithoutDeletes\x12'\n" +
-	"\x0fafter_timestamp\x18\v \x01(\x04R\x0eafterTimestampB\x06\n" +
+	"\x0fafter_timestamp\x18\v \x01(\x04R\x0eafterTimestamp\x12!\n" +
+	"\fcredit_bytes\x18\f \x01(\rR\vcreditBytesB\x06\n" +
 	"\x04keys\"\v\n" +
-	"\tStopWatch\"y\n" +
+	"\tStopWatch\"[\n" +
+	"\vWatchCredit\x12%\n" +
+	"\x0ereturned_bytes\x18\x01 \x01(\rR\rreturnedBytes\x12%\n" +
+	"\x0ereserved_bytes\x18\x02 \x01(\x04R\rreservedBytes\"y\n" +
 	"\fWatchStarted\x12@\n" +
 	"\tpositions\x18\x01 \x03(\v2\".example.kv.internal.WatchPositionR\tpositions\x12'\n" +
 	"\x0fafter_timestamp\x18\x02 \x01(\x04R\x0eafterTimestamp\"\xbf\x01\n" +
@@ -7458,7 +7679,9 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\aFailure\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\x05R\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12.\n" +
-	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"\x99\a\n" +
+	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"$\n" +
+	"\fWatchBlocked\x12\x14\n" +
+	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\"\x99\a\n" +
 	"\bKeyspace\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\rR\n" +
 	"keyspaceId\x12\x12\n" +
@@ -7677,7 +7900,9 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x124\n" +
 	"\x05reply\x18\x02 \x01(\v2\x1e.example.kv.internal.EtcdReplyR\x05reply\"V\n" +
 	"\x17ReleaseSnapshotResponse\x12;\n" +
-	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\"o\n" +
+	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\")\n" +
+	"\x11OversizedResponse\x12\x14\n" +
+	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\"o\n" +
 	"\aSession\x12\x1b\n" +
 	"\tclient_id\x18\x01 \x01(\fR\bclientId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12+\n" +
@@ -7898,7 +8123,7 @@ func file_example_com_kv_internal_pb_messages_proto_rawDescGZIP() []byte {
 }
 
 var file_example_com_kv_internal_pb_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 87)
+var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 90)
 var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(KeyspaceKind)(0),               // 0: example.kv.internal.KeyspaceKind
 	(AuditLevel)(0),                 // 1: example.kv.internal.AuditLevel
@@ -7930,73 +8155,76 @@ var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(*ShardRoute)(nil),              // 27: example.kv.internal.ShardRoute
 	(*StartWatch)(nil),              // 28: example.kv.internal.StartWatch
 	(*StopWatch)(nil),               // 29: example.kv.internal.StopWatch
-	(*WatchStarted)(nil),            // 30: example.kv.internal.WatchStarted
-	(*WatchChanges)(nil),            // 31: example.kv.internal.WatchChanges
-	(*Failure)(nil),                 // 32: example.kv.internal.Failure
-	(*Keyspace)(nil),                // 33: example.kv.internal.Keyspace
-	(*KeyspaceListing)(nil),         // 34: example.kv.internal.KeyspaceListing
-	(*GetRequest)(nil),              // 35: example.kv.internal.GetRequest
-	(*PutRequest)(nil),              // 36: example.kv.internal.PutRequest
-	(*DeleteRequest)(nil),           // 37: example.kv.internal.DeleteRequest
-	(*CompareAndSetRequest)(nil),    // 38: example.kv.internal.CompareAndSetRequest
-	(*BatchGetRequest)(nil),         // 39: example.kv.internal.BatchGetRequest
-	(*BatchWriteRequest)(nil),       // 40: example.kv.internal.BatchWriteRequest
-	(*ScanRequest)(nil),             // 41: example.kv.internal.ScanRequest
-	(*ParticipateRequest)(nil),      // 42: example.kv.internal.ParticipateRequest
-	(*TakeSnapshotRequest)(nil),     // 43: example.kv.internal.TakeSnapshotRequest
-	(*TakeTurnRequest)(nil),         // 44: example.kv.internal.TakeTurnRequest
-	(*TransactRequest)(nil),         // 45: example.kv.internal.TransactRequest
-	(*DeleteRangeRequest)(nil),      // 46: example.kv.internal.DeleteRangeRequest
-	(*IncrementRequest)(nil),        // 47: example.kv.internal.IncrementRequest
-	(*EtcdRequest)(nil),             // 48: example.kv.internal.EtcdRequest
-	(*ReleaseSnapshotRequest)(nil),  // 49: example.kv.internal.ReleaseSnapshotRequest
-	(*GetResponse)(nil),             // 50: example.kv.internal.GetResponse
-	(*PutResponse)(nil),             // 51: example.kv.internal.PutResponse
-	(*DeleteResponse)(nil),          // 52: example.kv.internal.DeleteResponse
-	(*CompareAndSetResponse)(nil),   // 53: example.kv.internal.CompareAndSetResponse
-	(*BatchGetResponse)(nil),        // 54: example.kv.internal.BatchGetResponse
-	(*BatchWriteResponse)(nil),      // 55: example.kv.internal.BatchWriteResponse
-	(*ScanResponse)(nil),            // 56: example.kv.internal.ScanResponse
-	(*ParticipateResponse)(nil),     // 57: example.kv.internal.ParticipateResponse
-	(*TakeSnapshotResponse)(nil),    // 58: example.kv.internal.TakeSnapshotResponse
-	(*TakeTurnResponse)(nil),        // 59: example.kv.internal.TakeTurnResponse
-	(*TransactResponse)(nil),        // 60: example.kv.internal.TransactResponse
-	(*DeleteRangeResponse)(nil),     // 61: example.kv.internal.DeleteRangeResponse
-	(*IncrementResponse)(nil),       // 62: example.kv.internal.IncrementResponse
-	(*EtcdResponse)(nil),            // 63: example.kv.internal.EtcdResponse
-	(*ReleaseSnapshotResponse)(nil), // 64: example.kv.internal.ReleaseSnapshotResponse
-	(*Session)(nil),                 // 65: example.kv.internal.Session
-	(*TraceContext)(nil),            // 66: example.kv.internal.TraceContext
-	(*LeaseCaller)(nil),             // 67: example.kv.internal.LeaseCaller
-	(*KeyspaceIdentity)(nil),        // 68: example.kv.internal.KeyspaceIdentity
-	(*RouteReplica)(nil),            // 69: example.kv.internal.RouteReplica
-	(*UserRange)(nil),               // 70: example.kv.internal.UserRange
-	(*WatchPosition)(nil),           // 71: example.kv.internal.WatchPosition
-	(*SlotRange)(nil),               // 72: example.kv.internal.SlotRange
-	(*KeyChange)(nil),               // 73: example.kv.internal.KeyChange
-	(*KeyspaceLink)(nil),            // 74: example.kv.internal.KeyspaceLink
-	(*KeyspaceLineage)(nil),         // 75: example.kv.internal.KeyspaceLineage
-	(*EtcdKeyspace)(nil),            // 76: example.kv.internal.EtcdKeyspace
-	(*VoterSet)(nil),                // 77: example.kv.internal.VoterSet
-	(*ReadOptions)(nil),             // 78: example.kv.internal.ReadOptions
-	(*Expiry)(nil),                  // 79: example.kv.internal.Expiry
-	(*Condition)(nil),               // 80: example.kv.internal.Condition
-	(*WriteOperation)(nil),          // 81: example.kv.internal.WriteOperation
-	(*KeptRange)(nil),               // 82: example.kv.internal.KeptRange
-	(*SnapshotPin)(nil),             // 83: example.kv.internal.SnapshotPin
-	(*EtcdCall)(nil),                // 84: example.kv.internal.EtcdCall
-	(*ResponseHeader)(nil),          // 85: example.kv.internal.ResponseHeader
-	(*KeyValue)(nil),                // 86: example.kv.internal.KeyValue
-	(*BoundViolation)(nil),          // 87: example.kv.internal.BoundViolation
-	(*ScannedRange)(nil),            // 88: example.kv.internal.ScannedRange
-	(*RefusedAdd)(nil),              // 89: example.kv.internal.RefusedAdd
-	(*EtcdReply)(nil),               // 90: example.kv.internal.EtcdReply
-	(*PutOperation)(nil),            // 91: example.kv.internal.PutOperation
-	(*DeleteOperation)(nil),         // 92: example.kv.internal.DeleteOperation
-	(*ExpireOperation)(nil),         // 93: example.kv.internal.ExpireOperation
-	(*AddOperation)(nil),            // 94: example.kv.internal.AddOperation
-	(*EtcdVersion)(nil),             // 95: example.kv.internal.EtcdVersion
-	(*anypb.Any)(nil),               // 96: google.protobuf.Any
+	(*WatchCredit)(nil),             // 30: example.kv.internal.WatchCredit
+	(*WatchStarted)(nil),            // 31: example.kv.internal.WatchStarted
+	(*WatchChanges)(nil),            // 32: example.kv.internal.WatchChanges
+	(*Failure)(nil),                 // 33: example.kv.internal.Failure
+	(*WatchBlocked)(nil),            // 34: example.kv.internal.WatchBlocked
+	(*Keyspace)(nil),                // 35: example.kv.internal.Keyspace
+	(*KeyspaceListing)(nil),         // 36: example.kv.internal.KeyspaceListing
+	(*GetRequest)(nil),              // 37: example.kv.internal.GetRequest
+	(*PutRequest)(nil),              // 38: example.kv.internal.PutRequest
+	(*DeleteRequest)(nil),           // 39: example.kv.internal.DeleteRequest
+	(*CompareAndSetRequest)(nil),    // 40: example.kv.internal.CompareAndSetRequest
+	(*BatchGetRequest)(nil),         // 41: example.kv.internal.BatchGetRequest
+	(*BatchWriteRequest)(nil),       // 42: example.kv.internal.BatchWriteRequest
+	(*ScanRequest)(nil),             // 43: example.kv.internal.ScanRequest
+	(*ParticipateRequest)(nil),      // 44: example.kv.internal.ParticipateRequest
+	(*TakeSnapshotRequest)(nil),     // 45: example.kv.internal.TakeSnapshotRequest
+	(*TakeTurnRequest)(nil),         // 46: example.kv.internal.TakeTurnRequest
+	(*TransactRequest)(nil),         // 47: example.kv.internal.TransactRequest
+	(*DeleteRangeRequest)(nil),      // 48: example.kv.internal.DeleteRangeRequest
+	(*IncrementRequest)(nil),        // 49: example.kv.internal.IncrementRequest
+	(*EtcdRequest)(nil),             // 50: example.kv.internal.EtcdRequest
+	(*ReleaseSnapshotRequest)(nil),  // 51: example.kv.internal.ReleaseSnapshotRequest
+	(*GetResponse)(nil),             // 52: example.kv.internal.GetResponse
+	(*PutResponse)(nil),             // 53: example.kv.internal.PutResponse
+	(*DeleteResponse)(nil),          // 54: example.kv.internal.DeleteResponse
+	(*CompareAndSetResponse)(nil),   // 55: example.kv.internal.CompareAndSetResponse
+	(*BatchGetResponse)(nil),        // 56: example.kv.internal.BatchGetResponse
+	(*BatchWriteResponse)(nil),      // 57: example.kv.internal.BatchWriteResponse
+	(*ScanResponse)(nil),            // 58: example.kv.internal.ScanResponse
+	(*ParticipateResponse)(nil),     // 59: example.kv.internal.ParticipateResponse
+	(*TakeSnapshotResponse)(nil),    // 60: example.kv.internal.TakeSnapshotResponse
+	(*TakeTurnResponse)(nil),        // 61: example.kv.internal.TakeTurnResponse
+	(*TransactResponse)(nil),        // 62: example.kv.internal.TransactResponse
+	(*DeleteRangeResponse)(nil),     // 63: example.kv.internal.DeleteRangeResponse
+	(*IncrementResponse)(nil),       // 64: example.kv.internal.IncrementResponse
+	(*EtcdResponse)(nil),            // 65: example.kv.internal.EtcdResponse
+	(*ReleaseSnapshotResponse)(nil), // 66: example.kv.internal.ReleaseSnapshotResponse
+	(*OversizedResponse)(nil),       // 67: example.kv.internal.OversizedResponse
+	(*Session)(nil),                 // 68: example.kv.internal.Session
+	(*TraceContext)(nil),            // 69: example.kv.internal.TraceContext
+	(*LeaseCaller)(nil),             // 70: example.kv.internal.LeaseCaller
+	(*KeyspaceIdentity)(nil),        // 71: example.kv.internal.KeyspaceIdentity
+	(*RouteReplica)(nil),            // 72: example.kv.internal.RouteReplica
+	(*UserRange)(nil),               // 73: example.kv.internal.UserRange
+	(*WatchPosition)(nil),           // 74: example.kv.internal.WatchPosition
+	(*SlotRange)(nil),               // 75: example.kv.internal.SlotRange
+	(*KeyChange)(nil),               // 76: example.kv.internal.KeyChange
+	(*KeyspaceLink)(nil),            // 77: example.kv.internal.KeyspaceLink
+	(*KeyspaceLineage)(nil),         // 78: example.kv.internal.KeyspaceLineage
+	(*EtcdKeyspace)(nil),            // 79: example.kv.internal.EtcdKeyspace
+	(*VoterSet)(nil),                // 80: example.kv.internal.VoterSet
+	(*ReadOptions)(nil),             // 81: example.kv.internal.ReadOptions
+	(*Expiry)(nil),                  // 82: example.kv.internal.Expiry
+	(*Condition)(nil),               // 83: example.kv.internal.Condition
+	(*WriteOperation)(nil),          // 84: example.kv.internal.WriteOperation
+	(*KeptRange)(nil),               // 85: example.kv.internal.KeptRange
+	(*SnapshotPin)(nil),             // 86: example.kv.internal.SnapshotPin
+	(*EtcdCall)(nil),                // 87: example.kv.internal.EtcdCall
+	(*ResponseHeader)(nil),          // 88: example.kv.internal.ResponseHeader
+	(*KeyValue)(nil),                // 89: example.kv.internal.KeyValue
+	(*BoundViolation)(nil),          // 90: example.kv.internal.BoundViolation
+	(*ScannedRange)(nil),            // 91: example.kv.internal.ScannedRange
+	(*RefusedAdd)(nil),              // 92: example.kv.internal.RefusedAdd
+	(*EtcdReply)(nil),               // 93: example.kv.internal.EtcdReply
+	(*PutOperation)(nil),            // 94: example.kv.internal.PutOperation
+	(*DeleteOperation)(nil),         // 95: example.kv.internal.DeleteOperation
+	(*ExpireOperation)(nil),         // 96: example.kv.internal.ExpireOperation
+	(*AddOperation)(nil),            // 97: example.kv.internal.AddOperation
+	(*EtcdVersion)(nil),             // 98: example.kv.internal.EtcdVersion
+	(*anypb.Any)(nil),               // 99: google.protobuf.Any
 }
 var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	24,  // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
@@ -8005,153 +8233,156 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	27,  // 3: example.kv.internal.ListRoutesResponse.shards:type_name -> example.kv.internal.ShardRoute
 	28,  // 4: example.kv.internal.WatchRequest.start:type_name -> example.kv.internal.StartWatch
 	29,  // 5: example.kv.internal.WatchRequest.stop:type_name -> example.kv.internal.StopWatch
-	30,  // 6: example.kv.internal.WatchResponse.started:type_name -> example.kv.internal.WatchStarted
-	31,  // 7: example.kv.internal.WatchResponse.changes:type_name -> example.kv.internal.WatchChanges
-	32,  // 8: example.kv.internal.WatchResponse.ended:type_name -> example.kv.internal.Failure
-	27,  // 9: example.kv.internal.RouteHint.shard:type_name -> example.kv.internal.ShardRoute
-	27,  // 10: example.kv.internal.RouteHint.current:type_name -> example.kv.internal.ShardRoute
-	0,   // 11: example.kv.internal.CreateKeyspaceRequest.kind:type_name -> example.kv.internal.KeyspaceKind
-	1,   // 12: example.kv.internal.CreateKeyspaceRequest.audit:type_name -> example.kv.internal.AuditLevel
-	33,  // 13: example.kv.internal.CreateKeyspaceResponse.keyspace:type_name -> example.kv.internal.Keyspace
-	34,  // 14: example.kv.internal.ListKeyspacesResponse.keyspaces:type_name -> example.kv.internal.KeyspaceListing
-	33,  // 15: example.kv.internal.DeleteKeyspaceResponse.keyspace:type_name -> example.kv.internal.Keyspace
-	35,  // 16: example.kv.internal.PipelineCall.get:type_name -> example.kv.internal.GetRequest
-	36,  // 17: example.kv.internal.PipelineCall.put:type_name -> example.kv.internal.PutRequest
-	37,  // 18: example.kv.internal.PipelineCall.delete:type_name -> example.kv.internal.DeleteRequest
-	38,  // 19: example.kv.internal.PipelineCall.compare_and_set:type_name -> example.kv.internal.CompareAndSetRequest
-	39,  // 20: example.kv.internal.PipelineCall.batch_get:type_name -> example.kv.internal.BatchGetRequest
-	40,  // 21: example.kv.internal.PipelineCall.batch_write:type_name -> example.kv.internal.BatchWriteRequest
-	41,  // 22: example.kv.internal.PipelineCall.scan:type_name -> example.kv.internal.ScanRequest
-	42,  // 23: example.kv.internal.PipelineCall.participate:type_name -> example.kv.internal.ParticipateRequest
-	43,  // 24: example.kv.internal.PipelineCall.take_snapshot:type_name -> example.kv.internal.TakeSnapshotRequest
-	44,  // 25: example.kv.internal.PipelineCall.take_turn:type_name -> example.kv.internal.TakeTurnRequest
-	45,  // 26: example.kv.internal.PipelineCall.transact:type_name -> example.kv.internal.TransactRequest
-	46,  // 27: example.kv.internal.PipelineCall.delete_range:type_name -> example.kv.internal.DeleteRangeRequest
-	47,  // 28: example.kv.internal.PipelineCall.increment:type_name -> example.kv.internal.IncrementRequest
-	48,  // 29: example.kv.internal.PipelineCall.etcd:type_name -> example.kv.internal.EtcdRequest
-	49,  // 30: example.kv.internal.PipelineCall.release_snapshot:type_name -> example.kv.internal.ReleaseSnapshotRequest
-	50,  // 31: example.kv.internal.PipelineReply.get:type_name -> example.kv.internal.GetResponse
-	51,  // 32: example.kv.internal.PipelineReply.put:type_name -> example.kv.internal.PutResponse
-	52,  // 33: example.kv.internal.PipelineReply.delete:type_name -> example.kv.internal.DeleteResponse
-	53,  // 34: example.kv.internal.PipelineReply.compare_and_set:type_name -> example.kv.internal.CompareAndSetResponse
-	54,  // 35: example.kv.internal.PipelineReply.batch_get:type_name -> example.kv.internal.BatchGetResponse
-	55,  // 36: example.kv.internal.PipelineReply.batch_write:type_name -> example.kv.internal.BatchWriteResponse
-	56,  // 37: example.kv.internal.PipelineReply.scan:type_name -> example.kv.internal.ScanResponse
-	32,  // 38: example.kv.internal.PipelineReply.failure:type_name -> example.kv.internal.Failure
-	57,  // 39: example.kv.internal.PipelineReply.participate:type_name -> example.kv.internal.ParticipateResponse
-	58,  // 40: example.kv.internal.PipelineReply.take_snapshot:type_name -> example.kv.internal.TakeSnapshotResponse
-	59,  // 41: example.kv.internal.PipelineReply.take_turn:type_name -> example.kv.internal.TakeTurnResponse
-	60,  // 42: example.kv.internal.PipelineReply.transact:type_name -> example.kv.internal.TransactResponse
-	61,  // 43: example.kv.internal.PipelineReply.delete_range:type_name -> example.kv.internal.DeleteRangeResponse
-	62,  // 44: example.kv.internal.PipelineReply.increment:type_name -> example.kv.internal.IncrementResponse
-	63,  // 45: example.kv.internal.PipelineReply.etcd:type_name -> example.kv.internal.EtcdResponse
-	64,  // 46: example.kv.internal.PipelineReply.release_snapshot:type_name -> example.kv.internal.ReleaseSnapshotResponse
-	2,   // 47: example.kv.internal.RequestHeader.wrong_node:type_name -> example.kv.internal.WrongNode
-	65,  // 48: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
-	66,  // 49: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
-	67,  // 50: example.kv.internal.RequestHeader.lease_caller:type_name -> example.kv.internal.LeaseCaller
-	68,  // 51: example.kv.internal.RequestHeader.keyspace_identity:type_name -> example.kv.internal.KeyspaceIdentity
-	69,  // 52: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
-	26,  // 53: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
-	70,  // 54: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
-	71,  // 55: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
-	72,  // 56: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
-	71,  // 57: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
-	73,  // 58: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
-	71,  // 59: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
-	96,  // 60: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
-	0,   // 61: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
-	3,   // 62: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
-	1,   // 63: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
-	4,   // 64: example.kv.internal.Keyspace.split:type_name -> example.kv.internal.SplitMode
-	74,  // 65: example.kv.internal.Keyspace.link:type_name -> example.kv.internal.KeyspaceLink
-	75,  // 66: example.kv.internal.Keyspace.lineage:type_name -> example.kv.internal.KeyspaceLineage
-	76,  // 67: example.kv.internal.Keyspace.etcd:type_name -> example.kv.internal.EtcdKeyspace
-	77,  // 68: example.kv.internal.Keyspace.former_voters:type_name -> example.kv.internal.VoterSet
-	33,  // 69: example.kv.internal.KeyspaceListing.keyspace:type_name -> example.kv.internal.Keyspace
-	26,  // 70: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
-	78,  // 71: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 72: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
-	79,  // 73: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 74: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 75: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
-	80,  // 76: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
-	79,  // 77: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 78: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
-	78,  // 79: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 80: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
-	80,  // 81: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
-	81,  // 82: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
-	26,  // 83: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
-	78,  // 84: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 85: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
-	5,   // 86: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
-	80,  // 87: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
-	81,  // 88: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
-	81,  // 89: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	82,  // 90: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
-	83,  // 91: example.kv.internal.ParticipateRequest.pin:type_name -> example.kv.internal.SnapshotPin
-	26,  // 92: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
-	83,  // 93: example.kv.internal.TakeSnapshotRequest.pin:type_name -> example.kv.internal.SnapshotPin
-	26,  // 94: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 95: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
-	80,  // 96: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
-	81,  // 97: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
-	81,  // 98: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	26,  // 99: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 100: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
-	79,  // 101: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 102: example.kv.internal.EtcdRequest.header:type_name -> example.kv.internal.RequestHeader
-	84,  // 103: example.kv.internal.EtcdRequest.call:type_name -> example.kv.internal.EtcdCall
-	26,  // 104: example.kv.internal.ReleaseSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
-	82,  // 105: example.kv.internal.ReleaseSnapshotRequest.kept:type_name -> example.kv.internal.KeptRange
-	85,  // 106: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	86,  // 107: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
-	85,  // 108: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 109: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 110: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	86,  // 111: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
-	85,  // 112: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	86,  // 113: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
-	85,  // 114: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	86,  // 115: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
-	87,  // 116: example.kv.internal.BatchWriteResponse.bound_violation:type_name -> example.kv.internal.BoundViolation
-	85,  // 117: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
-	86,  // 118: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
-	88,  // 119: example.kv.internal.ScanResponse.covered:type_name -> example.kv.internal.ScannedRange
-	85,  // 120: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
-	6,   // 121: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
-	86,  // 122: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
-	89,  // 123: example.kv.internal.ParticipateResponse.refused_add:type_name -> example.kv.internal.RefusedAdd
-	85,  // 124: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 125: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 126: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 127: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 128: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 129: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
-	90,  // 130: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
-	85,  // 131: example.kv.internal.ReleaseSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	86,  // 132: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
-	86,  // 133: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
-	7,   // 134: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
-	8,   // 135: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
-	82,  // 136: example.kv.internal.Condition.no_other_heads:type_name -> example.kv.internal.KeptRange
-	91,  // 137: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
-	92,  // 138: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
-	93,  // 139: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
-	94,  // 140: example.kv.internal.WriteOperation.add:type_name -> example.kv.internal.AddOperation
-	84,  // 141: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
-	95,  // 142: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
-	90,  // 143: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
-	79,  // 144: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
-	95,  // 145: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
-	79,  // 146: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
-	79,  // 147: example.kv.internal.AddOperation.expiry:type_name -> example.kv.internal.Expiry
-	148, // [148:148] is the sub-list for method output_type
-	148, // [148:148] is the sub-list for method input_type
-	148, // [148:148] is the sub-list for extension type_name
-	148, // [148:148] is the sub-list for extension extendee
-	0,   // [0:148] is the sub-list for field type_name
+	30,  // 6: example.kv.internal.WatchRequest.credit:type_name -> example.kv.internal.WatchCredit
+	31,  // 7: example.kv.internal.WatchResponse.started:type_name -> example.kv.internal.WatchStarted
+	32,  // 8: example.kv.internal.WatchResponse.changes:type_name -> example.kv.internal.WatchChanges
+	33,  // 9: example.kv.internal.WatchResponse.ended:type_name -> example.kv.internal.Failure
+	34,  // 10: example.kv.internal.WatchResponse.blocked:type_name -> example.kv.internal.WatchBlocked
+	27,  // 11: example.kv.internal.RouteHint.shard:type_name -> example.kv.internal.ShardRoute
+	27,  // 12: example.kv.internal.RouteHint.current:type_name -> example.kv.internal.ShardRoute
+	0,   // 13: example.kv.internal.CreateKeyspaceRequest.kind:type_name -> example.kv.internal.KeyspaceKind
+	1,   // 14: example.kv.internal.CreateKeyspaceRequest.audit:type_name -> example.kv.internal.AuditLevel
+	35,  // 15: example.kv.internal.CreateKeyspaceResponse.keyspace:type_name -> example.kv.internal.Keyspace
+	36,  // 16: example.kv.internal.ListKeyspacesResponse.keyspaces:type_name -> example.kv.internal.KeyspaceListing
+	35,  // 17: example.kv.internal.DeleteKeyspaceResponse.keyspace:type_name -> example.kv.internal.Keyspace
+	37,  // 18: example.kv.internal.PipelineCall.get:type_name -> example.kv.internal.GetRequest
+	38,  // 19: example.kv.internal.PipelineCall.put:type_name -> example.kv.internal.PutRequest
+	39,  // 20: example.kv.internal.PipelineCall.delete:type_name -> example.kv.internal.DeleteRequest
+	40,  // 21: example.kv.internal.PipelineCall.compare_and_set:type_name -> example.kv.internal.CompareAndSetRequest
+	41,  // 22: example.kv.internal.PipelineCall.batch_get:type_name -> example.kv.internal.BatchGetRequest
+	42,  // 23: example.kv.internal.PipelineCall.batch_write:type_name -> example.kv.internal.BatchWriteRequest
+	43,  // 24: example.kv.internal.PipelineCall.scan:type_name -> example.kv.internal.ScanRequest
+	44,  // 25: example.kv.internal.PipelineCall.participate:type_name -> example.kv.internal.ParticipateRequest
+	45,  // 26: example.kv.internal.PipelineCall.take_snapshot:type_name -> example.kv.internal.TakeSnapshotRequest
+	46,  // 27: example.kv.internal.PipelineCall.take_turn:type_name -> example.kv.internal.TakeTurnRequest
+	47,  // 28: example.kv.internal.PipelineCall.transact:type_name -> example.kv.internal.TransactRequest
+	48,  // 29: example.kv.internal.PipelineCall.delete_range:type_name -> example.kv.internal.DeleteRangeRequest
+	49,  // 30: example.kv.internal.PipelineCall.increment:type_name -> example.kv.internal.IncrementRequest
+	50,  // 31: example.kv.internal.PipelineCall.etcd:type_name -> example.kv.internal.EtcdRequest
+	51,  // 32: example.kv.internal.PipelineCall.release_snapshot:type_name -> example.kv.internal.ReleaseSnapshotRequest
+	52,  // 33: example.kv.internal.PipelineReply.get:type_name -> example.kv.internal.GetResponse
+	53,  // 34: example.kv.internal.PipelineReply.put:type_name -> example.kv.internal.PutResponse
+	54,  // 35: example.kv.internal.PipelineReply.delete:type_name -> example.kv.internal.DeleteResponse
+	55,  // 36: example.kv.internal.PipelineReply.compare_and_set:type_name -> example.kv.internal.CompareAndSetResponse
+	56,  // 37: example.kv.internal.PipelineReply.batch_get:type_name -> example.kv.internal.BatchGetResponse
+	57,  // 38: example.kv.internal.PipelineReply.batch_write:type_name -> example.kv.internal.BatchWriteResponse
+	58,  // 39: example.kv.internal.PipelineReply.scan:type_name -> example.kv.internal.ScanResponse
+	33,  // 40: example.kv.internal.PipelineReply.failure:type_name -> example.kv.internal.Failure
+	59,  // 41: example.kv.internal.PipelineReply.participate:type_name -> example.kv.internal.ParticipateResponse
+	60,  // 42: example.kv.internal.PipelineReply.take_snapshot:type_name -> example.kv.internal.TakeSnapshotResponse
+	61,  // 43: example.kv.internal.PipelineReply.take_turn:type_name -> example.kv.internal.TakeTurnResponse
+	62,  // 44: example.kv.internal.PipelineReply.transact:type_name -> example.kv.internal.TransactResponse
+	63,  // 45: example.kv.internal.PipelineReply.delete_range:type_name -> example.kv.internal.DeleteRangeResponse
+	64,  // 46: example.kv.internal.PipelineReply.increment:type_name -> example.kv.internal.IncrementResponse
+	65,  // 47: example.kv.internal.PipelineReply.etcd:type_name -> example.kv.internal.EtcdResponse
+	66,  // 48: example.kv.internal.PipelineReply.release_snapshot:type_name -> example.kv.internal.ReleaseSnapshotResponse
+	67,  // 49: example.kv.internal.PipelineReply.oversized:type_name -> example.kv.internal.OversizedResponse
+	2,   // 50: example.kv.internal.RequestHeader.wrong_node:type_name -> example.kv.internal.WrongNode
+	68,  // 51: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
+	69,  // 52: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
+	70,  // 53: example.kv.internal.RequestHeader.lease_caller:type_name -> example.kv.internal.LeaseCaller
+	71,  // 54: example.kv.internal.RequestHeader.keyspace_identity:type_name -> example.kv.internal.KeyspaceIdentity
+	72,  // 55: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
+	26,  // 56: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
+	73,  // 57: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
+	74,  // 58: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
+	75,  // 59: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
+	74,  // 60: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
+	76,  // 61: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
+	74,  // 62: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
+	99,  // 63: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
+	0,   // 64: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
+	3,   // 65: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
+	1,   // 66: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
+	4,   // 67: example.kv.internal.Keyspace.split:type_name -> example.kv.internal.SplitMode
+	77,  // 68: example.kv.internal.Keyspace.link:type_name -> example.kv.internal.KeyspaceLink
+	78,  // 69: example.kv.internal.Keyspace.lineage:type_name -> example.kv.internal.KeyspaceLineage
+	79,  // 70: example.kv.internal.Keyspace.etcd:type_name -> example.kv.internal.EtcdKeyspace
+	80,  // 71: example.kv.internal.Keyspace.former_voters:type_name -> example.kv.internal.VoterSet
+	35,  // 72: example.kv.internal.KeyspaceListing.keyspace:type_name -> example.kv.internal.Keyspace
+	26,  // 73: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
+	81,  // 74: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 75: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
+	82,  // 76: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 77: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 78: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
+	83,  // 79: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
+	82,  // 80: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 81: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
+	81,  // 82: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 83: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
+	83,  // 84: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
+	84,  // 85: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
+	26,  // 86: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
+	81,  // 87: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 88: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
+	5,   // 89: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
+	83,  // 90: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
+	84,  // 91: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
+	84,  // 92: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	85,  // 93: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
+	86,  // 94: example.kv.internal.ParticipateRequest.pin:type_name -> example.kv.internal.SnapshotPin
+	26,  // 95: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
+	86,  // 96: example.kv.internal.TakeSnapshotRequest.pin:type_name -> example.kv.internal.SnapshotPin
+	26,  // 97: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 98: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
+	83,  // 99: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
+	84,  // 100: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
+	84,  // 101: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	26,  // 102: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 103: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
+	82,  // 104: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 105: example.kv.internal.EtcdRequest.header:type_name -> example.kv.internal.RequestHeader
+	87,  // 106: example.kv.internal.EtcdRequest.call:type_name -> example.kv.internal.EtcdCall
+	26,  // 107: example.kv.internal.ReleaseSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
+	85,  // 108: example.kv.internal.ReleaseSnapshotRequest.kept:type_name -> example.kv.internal.KeptRange
+	88,  // 109: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	89,  // 110: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
+	88,  // 111: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
+	88,  // 112: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	88,  // 113: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	89,  // 114: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
+	88,  // 115: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	89,  // 116: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
+	88,  // 117: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	89,  // 118: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
+	90,  // 119: example.kv.internal.BatchWriteResponse.bound_violation:type_name -> example.kv.internal.BoundViolation
+	88,  // 120: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
+	89,  // 121: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
+	91,  // 122: example.kv.internal.ScanResponse.covered:type_name -> example.kv.internal.ScannedRange
+	88,  // 123: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
+	6,   // 124: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
+	89,  // 125: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
+	92,  // 126: example.kv.internal.ParticipateResponse.refused_add:type_name -> example.kv.internal.RefusedAdd
+	88,  // 127: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	88,  // 128: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
+	88,  // 129: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
+	88,  // 130: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
+	88,  // 131: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
+	88,  // 132: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
+	93,  // 133: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
+	88,  // 134: example.kv.internal.ReleaseSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	89,  // 135: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
+	89,  // 136: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
+	7,   // 137: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
+	8,   // 138: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
+	85,  // 139: example.kv.internal.Condition.no_other_heads:type_name -> example.kv.internal.KeptRange
+	94,  // 140: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
+	95,  // 141: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
+	96,  // 142: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
+	97,  // 143: example.kv.internal.WriteOperation.add:type_name -> example.kv.internal.AddOperation
+	87,  // 144: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
+	98,  // 145: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
+	93,  // 146: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
+	82,  // 147: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
+	98,  // 148: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
+	82,  // 149: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
+	82,  // 150: example.kv.internal.AddOperation.expiry:type_name -> example.kv.internal.Expiry
+	151, // [151:151] is the sub-list for method output_type
+	151, // [151:151] is the sub-list for method input_type
+	151, // [151:151] is the sub-list for extension type_name
+	151, // [151:151] is the sub-list for extension extendee
+	0,   // [0:151] is the sub-list for field type_name
 }
 
 func init() { file_example_com_kv_internal_pb_messages_proto_init() }
@@ -8163,11 +8394,13 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[4].OneofWrappers = []any{
 		(*WatchRequest_Start)(nil),
 		(*WatchRequest_Stop)(nil),
+		(*WatchRequest_Credit)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[5].OneofWrappers = []any{
 		(*WatchResponse_Started)(nil),
 		(*WatchResponse_Changes)(nil),
 		(*WatchResponse_Ended)(nil),
+		(*WatchResponse_Blocked)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[9].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[13].OneofWrappers = []any{}
@@ -8205,24 +8438,25 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*PipelineReply_Increment)(nil),
 		(*PipelineReply_Etcd)(nil),
 		(*PipelineReply_ReleaseSnapshot)(nil),
+		(*PipelineReply_Oversized)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[19].OneofWrappers = []any{
 		(*StartWatch_Key)(nil),
 		(*StartWatch_Prefix)(nil),
 		(*StartWatch_Range)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[24].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[29].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[32].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[47].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[66].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[70].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[26].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[31].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[34].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[49].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[69].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[73].OneofWrappers = []any{
 		(*Expiry_AfterMs)(nil),
 		(*Expiry_AtMs)(nil),
 		(*Expiry_LeaseMs)(nil),
 		(*Expiry_LeaseId)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[71].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[74].OneofWrappers = []any{
 		(*Condition_Value)(nil),
 		(*Condition_CommitTimestamp)(nil),
 		(*Condition_Exists)(nil),
@@ -8232,22 +8466,22 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*Condition_AbsentUntilMs)(nil),
 		(*Condition_NoOtherHeads)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[72].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[75].OneofWrappers = []any{
 		(*WriteOperation_Put)(nil),
 		(*WriteOperation_Delete)(nil),
 		(*WriteOperation_Expire)(nil),
 		(*WriteOperation_Add)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[77].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[80].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[85].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[83].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[88].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_example_com_kv_internal_pb_messages_proto_rawDesc), len(file_example_com_kv_internal_pb_messages_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   87,
+			NumMessages:   90,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

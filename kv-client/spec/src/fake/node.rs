@@ -107,6 +107,7 @@ fn served(node_id: u64, timestamp: u64, mut reply: Reply) -> Reply {
         | Reply::TakeTurn(_)
         | Reply::Etcd(_)
         | Reply::Transact(_)
+        | Reply::Oversized(_)
         | Reply::Failure(_) => {}
     }
     reply

@@ -82,7 +82,7 @@ impl NodeConnection {
         request: impl FnOnce(String) -> Request,
         deadline: Instant,
     ) -> Result<Response, CallFailure> {
-        let first = self.link(deadline).await?;
+        let first = self.fresh_link(deadline).await?;
         let (position, cell) = {
             let mut streams = self.0.tenant_streams.lock();
             if streams.first.as_ptr() != Arc::as_ptr(&first) {
@@ -104,7 +104,7 @@ impl Node {
     async fn open_beside<'a>(&self, first: &Link, cell: &'a LinkCell, deadline: Instant) -> Option<&'a Link> {
         let open = async {
             let (address, options, progress) = (self.address.clone(), &self.options, self.progress.clone());
-            let opened = Link::open(address, first.channel(), &options.credentials, options.compression, progress);
+            let opened = Link::open(address, first.channel(), options, progress);
             opened.await.ok().map(|(link, reader)| {
                 self.owner.tasks.spawn(self.owner.stop.clone().run_until_cancelled_owned(reader.run()));
                 link

@@ -213,7 +213,7 @@ export class Pipeline {
         const { calls, bytes } = this.#gather();
         if (calls.length > 0) {
             this.#watchdog.writeStarted(bytes);
-            this.#stream.write({ calls }, this.#written);
+            this.#stream.write({ calls, cancelled: [] }, this.#written);
         } else {
             this.#isWriting = false;
         }

@@ -91,7 +91,13 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
             withoutDeletes: false,
         };
         this.#scope = scope;
-        this.#start = { keys: toKeys(options), slots, afterTimestamp: toAfterTimestamp(options), ...wishes };
+        this.#start = {
+            keys: toKeys(options),
+            slots,
+            afterTimestamp: toAfterTimestamp(options),
+            creditBytes: 0,
+            ...wishes,
+        };
         this.#positions = toPositions(after);
         this.#signal = signal;
         this.#unlisten = signal && onAbort(signal, () => this.#stop());

@@ -204,7 +204,12 @@ impl Node for NodeAdapter {
         }
         let peers = &self.redis.shared().peers;
         let asked = async {
-            let channel = peers.channel(&peers.address(NodeId(node)).ok()?, STATUS_TIMEOUT).await.ok()?;
+            let address = peers.address(NodeId(node)).ok()?;
+            let channel = if request.publications.is_empty() {
+                peers.channel(&address, STATUS_TIMEOUT).await.ok()?
+            } else {
+                peers.stream_channel(&address, STATUS_TIMEOUT).await.ok()?.0
+            };
             RedisPeerServiceClient::new(channel).max_decoding_message_size(usize::MAX).relay(request).await.ok()
         };
         Some(timeout(STATUS_TIMEOUT, asked).await.ok()??.into_inner())

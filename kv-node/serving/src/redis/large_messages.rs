@@ -30,12 +30,16 @@ pub(super) fn request<T>(bytes: usize, mut request: tonic::Request<T>) -> tonic:
 
 /// Builds a response of this size, and marks it if it is large.
 pub(super) fn response<T>(bytes: usize, build: impl FnOnce() -> T) -> tonic::Response<T> {
-    if bytes <= LARGE_REQUEST_BYTES {
-        return tonic::Response::new(build());
+    let mut response = tonic::Response::new(convert(bytes, build));
+    if bytes > LARGE_REQUEST_BYTES {
+        response.extensions_mut().insert(Large);
     }
-    let mut response = tonic::Response::new(off_async_threads(build));
-    response.extensions_mut().insert(Large);
     response
+}
+
+/// Builds, encodes or decodes a message of this size, off the async threads if it is large.
+pub(super) fn convert<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+    if bytes > LARGE_REQUEST_BYTES { off_async_threads(work) } else { work() }
 }
 
 /// Wraps a channel or a server, whose marked messages are then encoded off the async threads.

@@ -1,12 +1,14 @@
 //! The `kv.redis.v1` gRPC services: one runs Redis commands for gRPC clients, and the other receives job batches and
 //! pub/sub messages from other nodes.
 
+use std::future::ready;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt as _;
+use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _};
 use kv_memory::{Charge, Class, Owner};
 use kv_node_base::refusals::{not_ready, refused};
 use kv_node_base::time::now_ms;
@@ -21,7 +23,8 @@ use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::redis::v1::redis_peer_service_server::{RedisPeerService, RedisPeerServiceServer};
 use kv_proto::pb::redis::v1::redis_service_server::{RedisService, RedisServiceServer};
 use kv_proto::pb::redis::v1::{
-    EvaluateRequest, EvaluateResponse, ExecuteRequest, ExecuteResponse, Job, Publication, RelayRequest, RelayResponse,
+    EvaluateCall, EvaluateChunk, EvaluateRequest, EvaluateResponse, ExecuteRequest, ExecuteResponse, Job, Publication,
+    RelayRequest, RelayResponse,
 };
 use kv_proto::pb::v1::{RequestHeader, WrongNode};
 use kv_raft::limits::Limit;
@@ -36,15 +39,21 @@ use kv_values::round::{
     publication_claim, publication_claim_key,
 };
 use kv_values::rows::DATABASES;
-use tokio::sync::oneshot;
+use prost::Message as _;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::database::check_current;
 use super::large_messages::{self, LargeMessages};
+use super::peer_stream::{self, CHUNKS_UNSENT, EncodedReply};
 use super::submit::{job_bytes, slot_of};
-use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, LARGE_REQUESTS_FACTOR, Redis, check_size, job_batch_expiry, unknown};
+use super::{
+    COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, LARGE_REQUESTS_FACTOR, Redis, check_size, job_batch_expiry, stopping, unknown,
+};
+use crate::peer_streams::combined;
 use crate::requests::validate::{self, Violations};
 
 /// Large enough for one largest element.
@@ -298,26 +307,28 @@ impl RedisService for Api {
     }
 }
 
-#[tonic::async_trait]
-impl RedisPeerService for Api {
-    async fn evaluate(&self, request: Request<EvaluateRequest>) -> Result<Response<EvaluateResponse>, Status> {
-        let EvaluateRequest { database, shard_id, jobs, bundle: name, is_repeat, timeout_ms, expires_ms } =
-            request.into_inner();
+impl Api {
+    /// Evaluates a job batch that another node has sent. Returns its responses with their charge.
+    async fn evaluate_forwarded(
+        &self,
+        request: EvaluateRequest,
+    ) -> Result<(Vec<Option<JobResponse>>, Charge), ServiceError> {
+        let EvaluateRequest { database, shard_id, jobs, bundle: name, is_repeat, timeout_ms, expires_ms } = request;
         if database >= DATABASES || !kv_values::round::is_job_batch_name(&name) {
             return Err(ServiceError::invalid(
                 "bundle",
                 "is not a valid job batch name, or the database is out of range",
-            )
-            .into());
+            ));
         }
         // A round would refuse these jobs too, but together with those of other nodes.
         check_current(self.redis.shared(), database, &jobs)?;
         let bytes = jobs.iter().map(job_bytes).sum();
+        let owner = self.redis.owner(database, 0);
         let _charge = if bytes > LARGE_REQUEST_BYTES {
-            self.charge(Class::RedisForwarded, Owner::default(), bytes)?
+            self.charge(Class::RedisForwarded, owner, bytes)?
         } else {
             // Small commands never wait. Their sender has admitted them, and sends one batch per queue at a time.
-            let mut charge = self.redis.memory().charge(Class::RedisRequests, Owner::default());
+            let mut charge = self.redis.memory().charge(Class::RedisRequests, owner);
             charge.set(bytes);
             charge
         };
@@ -335,10 +346,50 @@ impl RedisPeerService for Api {
             timeout_at(until + LARGE_JOB_TIMEOUT, self.redis.executor.evaluate(queue_id, Arc::new(job_batch), until))
                 .await;
         let answers = answers.map_err(|_| deadline("propose", Outcome::Unknown))??;
-        let bytes = answers.iter().flatten().map(|answer| answer.reply.bytes()).sum();
-        Ok(large_messages::response(bytes, || EvaluateResponse {
-            answers: answers.into_iter().map(JobResponse::to_pb).collect(),
-        }))
+        // The batch may have written, so its replies cannot be dropped. The limits of a round bound them.
+        let mut charge = self.redis.memory().charge(Class::ForwardedResponses, owner);
+        charge.set(answers.iter().flatten().map(|answer| answer.reply.bytes()).sum());
+        Ok((answers, charge))
+    }
+
+    async fn evaluate_encoded(self, request: EvaluateRequest) -> EncodedReply {
+        let (answers, charge) = self.evaluate_forwarded(request).await?;
+        Ok((large_messages::convert(charge.bytes(), || to_response(answers).encode_to_vec().into()), charge))
+    }
+}
+
+fn to_response(answers: Vec<Option<JobResponse>>) -> EvaluateResponse {
+    EvaluateResponse { answers: answers.into_iter().map(JobResponse::to_pb).collect() }
+}
+
+#[tonic::async_trait]
+impl RedisPeerService for Api {
+    type EvaluateStreamStream = BoxStream<'static, Result<EvaluateChunk, Status>>;
+
+    async fn evaluate(&self, request: Request<EvaluateRequest>) -> Result<Response<EvaluateResponse>, Status> {
+        let (answers, charge) = self.evaluate_forwarded(request.into_inner()).await?;
+        let mut response = large_messages::response(charge.bytes(), || to_response(answers));
+        response.extensions_mut().insert(Arc::new(charge));
+        Ok(response)
+    }
+
+    async fn evaluate_stream(
+        &self,
+        request: Request<Streaming<EvaluateCall>>,
+    ) -> Result<Response<Self::EvaluateStreamStream>, Status> {
+        if self.redis.tasks.stop.is_cancelled() {
+            return Err(stopping().into());
+        }
+        let is_node = request.extensions().get() == Some(&Caller::Node);
+        let shared = Arc::clone(self.redis.shared());
+        // A stream without a node's certificate ends once the cluster requires authentication.
+        let calls =
+            request.into_inner().take_while(move |_| ready(is_node || !shared.view.load().access().is_required()));
+        let api = self.clone();
+        let evaluate = move |request| api.clone().evaluate_encoded(request).boxed();
+        let (chunks, unsent) = mpsc::channel(CHUNKS_UNSENT);
+        self.redis.tasks.spawn(peer_stream::serve(calls, chunks, evaluate));
+        Ok(Response::new(combined(ReceiverStream::new(unsent)).map(Ok).boxed()))
     }
 
     async fn relay(&self, request: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {

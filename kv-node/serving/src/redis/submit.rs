@@ -4,6 +4,7 @@
 //! Not here: evaluating jobs (`execute`), even if this node is the leader.
 
 mod job_batches;
+mod peer_groups;
 mod progress;
 mod observations;
 mod deliver;
@@ -16,20 +17,27 @@ use kv_node_base::refusals::not_ready;
 use kv_node_state::node::NodeShared;
 use kv_node_state::router::NO_LEADER_RETRY;
 use kv_proto::errors::{Outcome, ServiceError};
+use kv_raft::grouping::Grouping;
 use kv_redis::node::ShardQueueId;
 use kv_values::limits::LARGE_REQUEST_BYTES;
 
 pub(super) use self::deliver::slot_of;
 use self::job_batches::QueuedJobs;
 pub(super) use self::job_batches::job_bytes;
+use self::peer_groups::PeerGroups;
 use super::execute::Executor;
+use super::peer_stream::ReplyInbox;
 use super::queues::Queues;
 use super::tasks::Tasks;
 use super::{LARGE_REQUESTS_FACTOR, check_size};
+use crate::peer_streams::PeerStreams;
 use crate::serve::Server;
 
 /// The state of an unfinished job in its connection and in its task.
 const JOB_STATE_BYTES: usize = 512;
+
+/// With this much in unfinished jobs, about 64 small ones, fewer messages save more time than a wait costs.
+const BUSY_BYTES_MIN: usize = 48 << 10;
 
 /// Sends the jobs of this node's clients to the nodes that evaluate them.
 pub(super) struct Submitter {
@@ -38,6 +46,9 @@ pub(super) struct Submitter {
     executor: Arc<Executor>,
     /// Jobs that wait for the next job batch of their shard queue.
     jobs: Queues<QueuedJobs>,
+    /// Carries the job batches that other nodes evaluate.
+    streams: PeerStreams<ReplyInbox>,
+    peer_groups: PeerGroups,
     /// The size of the unfinished jobs of Redis connections. It only signals congestion, because the connections are
     /// charged for their requests.
     queued_bytes: Arc<AtomicUsize>,
@@ -48,7 +59,17 @@ pub(super) struct Submitter {
 
 impl Submitter {
     pub(super) fn new(server: Server, executor: Arc<Executor>, tasks: Tasks, request_bytes: u64) -> Self {
-        Self { server, executor, jobs: Queues::default(), queued_bytes: Arc::default(), request_bytes, tasks }
+        let streams = PeerStreams::new(tasks.tracker.clone(), tasks.stop.clone());
+        Self {
+            server,
+            executor,
+            jobs: Queues::default(),
+            streams,
+            peer_groups: PeerGroups::default(),
+            queued_bytes: Arc::default(),
+            request_bytes,
+            tasks,
+        }
     }
 
     /// Drops the queued jobs, and any that are submitted later.
@@ -59,6 +80,17 @@ impl Submitter {
     /// Returns whether the unfinished jobs of Redis connections exceed half of `request_bytes_max`.
     pub(super) fn is_congested(&self) -> bool {
         self.queued_bytes.load(Ordering::Relaxed) as u64 > self.request_bytes / 2
+    }
+
+    fn is_busy(&self) -> bool {
+        self.queued_bytes.load(Ordering::Relaxed) >= BUSY_BYTES_MIN
+    }
+
+    /// Returns the groups in which the batches of a queue start, if a busy node forwards them.
+    fn grouping(&self, queue_id: ShardQueueId) -> Option<Arc<Grouping>> {
+        let shard = queue_id.shard.id().filter(|_| self.is_busy())?;
+        let leader = self.shared().locator.known_leader(shard).filter(|leader| *leader != self.shared().node())?;
+        Some(self.peer_groups.of(leader, queue_id.only_reads))
     }
 
     /// Returns the error for a job that changed nothing. A timeout is replaced by its likely cause.

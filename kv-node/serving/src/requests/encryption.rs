@@ -102,6 +102,7 @@ pub fn decrypt(response: &mut Response, cipher: &TenantCipher) -> Result<(), Ser
         | Response::ReleaseSnapshot(_)
         | Response::TakeTurn(_)
         | Response::Etcd(_)
+        | Response::Oversized(_)
         | Response::Failure(_) => return Ok(()),
     };
     // A keys-only scan returns empty values.

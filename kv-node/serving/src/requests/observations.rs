@@ -35,6 +35,7 @@ pub fn is_noteworthy(response: &Response) -> bool {
         | Response::ReleaseSnapshot(_)
         | Response::TakeTurn(_)
         | Response::Etcd(_)
+        | Response::Oversized(_)
         | Response::Failure(_) => false,
     }
 }

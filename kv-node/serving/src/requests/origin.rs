@@ -82,6 +82,7 @@ impl Origin {
             hops,
             lease_caller,
             uses_disk_reserve,
+            response_bytes_max,
             cluster_id: _,
             keyspace: _,
             shard_id: _,
@@ -101,6 +102,7 @@ impl Origin {
         *hops = 0;
         *lease_caller = None;
         *uses_disk_reserve = false;
+        *response_bytes_max = 0;
     }
 }
 
@@ -118,6 +120,7 @@ mod tests {
             hops,
             lease_caller: Some(Box::new(LeaseCaller { user: 2, ..LeaseCaller::default() })),
             uses_disk_reserve: true,
+            response_bytes_max: 1,
             ..RequestHeader::default()
         };
         let call = shard::Call {
@@ -137,6 +140,7 @@ mod tests {
         let fields = [
             ("lease_caller", header.lease_caller.is_some()),
             ("uses_disk_reserve", header.uses_disk_reserve),
+            ("response_bytes_max", header.response_bytes_max != 0),
             ("user", call.user != 0),
             ("own_leases_only", call.own_leases_only),
             ("allows_unowned_leases", call.allows_unowned_leases),
@@ -149,7 +153,7 @@ mod tests {
     #[test]
     fn each_origin_keeps_only_the_privileged_fields_that_it_may_set() {
         let (_, all) = send(Internal, &Caller::Node, 0, true);
-        assert_eq!(all.len(), 7);
+        assert_eq!(all.len(), 8);
         for (hops, is_secure) in [(0, false), (0, true), (1, false), (1, true)] {
             let of_node = if hops == 0 { Internal } else { Forwarded };
             assert_eq!(send(Client, &Caller::Node, hops, is_secure), (of_node, all.clone()));

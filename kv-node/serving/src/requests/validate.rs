@@ -50,6 +50,7 @@ static NO_HEADER: RequestHeader = RequestHeader {
     uses_disk_reserve: false,
     ingest: false,
     keyspace_identity: None,
+    response_bytes_max: 0,
 };
 
 /// Returns the request's header, or an empty header if it has none.

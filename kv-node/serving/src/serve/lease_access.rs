@@ -102,7 +102,7 @@ impl Server {
         request: &Request,
         space: &Space,
         deadline: Instant,
-        execution: &mut Execution,
+        execution: &mut Execution<'_>,
     ) -> Result<Response, ServiceError> {
         if let Request::Scan(scan) = request {
             let page = self.list(check, scan, space, deadline).await?;

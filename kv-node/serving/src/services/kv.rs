@@ -40,8 +40,7 @@ use tonic::server::NamedService;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::pipeline::{self, MESSAGES_UNSENT, ReplyStream, Serve, StreamLimits};
-use crate::requests;
-use crate::requests::validate;
+use crate::requests::{self, Origin, validate};
 use crate::serve::{PendingCall, RequestFuture, Requester, Served, Server, Write};
 use crate::watch::{self, Feeds};
 
@@ -348,6 +347,14 @@ impl<'a> Serve for StreamCalls<'a> {
     type Resources = Charge;
     type Proposed = Write;
     type RequestFuture = RequestFuture<'a>;
+
+    /// The steps of a transaction release locks, and so complete even if their coordinator has stopped waiting.
+    fn is_cancellable(&self, request: &Call) -> bool {
+        let header = requests::header(request);
+        header.hops > 0
+            && self.requester.origin_of(header, &self.server.shared().view.load()) == Origin::Forwarded
+            && !matches!(request, Call::Participate(_))
+    }
 
     fn begin(&self, request: Box<Call>, number: usize) -> ControlFlow<Served, PendingCall<Write, Self::RequestFuture>> {
         self.server.begin(&self.requester, request, GrpcTimeout::Absent, self.answers.slot(number))

@@ -6,25 +6,27 @@
 //!   the stream is not read, so a slow client slows only itself. The memory account bounds the size of the replies;
 //! - a reply keeps its charge until the transport polls for the next message (the transport may coalesce small
 //!   messages);
-//! - a disconnect drops all of the client's calls in flight;
+//! - a disconnect drops all of the client's calls in flight, and a cancellation drops a forwarded call and its reply;
 //! - an invalid or panicking call fails alone; every call gets exactly one reply, unless the stream ends first.
 //!
 //! Not here: executing a call (`serve`); connected clients that stop reading (`listen::unsent`).
 
 mod write_window;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::{Future, poll_fn};
 use std::ops::ControlFlow;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use futures::future::{AbortHandle, Either, abortable};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use kv_node_base::panics;
+use kv_node_state::errors;
 use kv_node_state::observe::metrics::EdgeMetrics;
-use kv_proto::errors::ServiceError;
+use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::limits::{ANSWER_BYTES_MAX, PIPELINE_CALLS_MAX};
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
@@ -74,15 +76,47 @@ type Outgoing<H> = (Result<PipelineResponse, Status>, Vec<H>);
 struct ReplyQueue<H> {
     replies: VecDeque<(PipelineReply, usize, Option<H>)>,
     window: WriteWindow,
+    /// The running calls that their sender may cancel, by id.
+    cancellable: BTreeMap<u64, AbortHandle>,
 }
 
 impl<H> ReplyQueue<H> {
     fn push(&mut self, (reply, held): (PipelineReply, Option<H>)) {
         let bytes = encoded_bytes_max(&reply);
+        if !self.cancellable.is_empty() {
+            self.cancellable.remove(&reply.id);
+        }
         if held.is_some() {
             self.window.succeeded();
         }
         self.replies.push_back((reply, bytes, held));
+    }
+
+    /// Wraps a running call, so that [`Self::cancel`] can end it if it `is_cancellable`.
+    fn register<F: Future<Output = Served<H>>>(
+        &mut self,
+        id: u64,
+        is_cancellable: bool,
+        call: F,
+    ) -> impl Future<Output = Served<H>> + use<H, F> {
+        if !is_cancellable {
+            return Either::Left(call);
+        }
+        let (call, handle) = abortable(call);
+        self.cancellable.insert(id, handle);
+        Either::Right(call.map(|served| served.unwrap_or_else(|_| cancelled())))
+    }
+
+    /// Ends running calls, and replaces their unsent replies.
+    #[cold]
+    fn cancel(&mut self, mut ids: Vec<u64>) {
+        ids.retain(|id| self.cancellable.remove(id).inspect(AbortHandle::abort).is_none());
+        ids.sort_unstable();
+        for queued in self.replies.iter_mut().filter(|(reply, ..)| ids.binary_search(&reply.id).is_ok()) {
+            let (replacement, held) = reply(queued.0.id, cancelled());
+            let bytes = encoded_bytes_max(&replacement);
+            *queued = (replacement, bytes, held);
+        }
     }
 
     /// Removes the next batch of replies as one message.
@@ -153,6 +187,11 @@ pub trait Serve {
     /// A call that runs as a future.
     type RequestFuture: Future<Output = Served<Self::Resources>>;
 
+    /// Returns whether the sender may cancel a call.
+    fn is_cancellable(&self, _request: &Request) -> bool {
+        false
+    }
+
     /// Starts a call. A proposal's result is delivered once, under `number`.
     fn begin(&self, request: Box<Request>, number: usize) -> StartResult<Self>;
 
@@ -179,25 +218,28 @@ pub async fn run<S: Serve>(
 ) {
     let mut inbound = std::pin::pin!(inbound);
     // Most writes wait in this slab. A future per write would cost more than all other work for it.
-    let mut proposed = Slab::new();
+    let mut proposed = Slab::<(usize, _, _, _, _)>::new();
     let mut first_number = 0_usize;
     let mut answers = VecDeque::new();
     let mut running = FuturesUnordered::new();
     let mut running_bytes = 0_u64;
-    let mut ready = ReplyQueue { replies: VecDeque::new(), window: WriteWindow::default() };
+    let mut ready =
+        ReplyQueue { replies: VecDeque::new(), window: WriteWindow::default(), cancellable: BTreeMap::new() };
     let mut open = true;
     loop {
         // Batch all completed calls into one message. Running calls always advance, because they hold turns
         // and memory that other clients need.
         answers.extend(poll_fn(|context| serve.poll_answers(context)).now_or_never().into_iter().flatten());
         while let Some((number, answer)) = answers.pop_front() {
-            if !matches!(proposed.get(number % SLOTS), Some((expected, _, _, _)) if *expected == number) {
+            if !matches!(proposed.get(number % SLOTS), Some((expected, ..)) if *expected == number) {
                 continue;
             }
-            let (_, id, bytes, call) = proposed.remove(number % SLOTS);
+            let (_, id, bytes, is_cancellable, call) = proposed.remove(number % SLOTS);
             let next = contain(Scope::Request, || serve.answered(call, answer));
             match next.unwrap_or_else(|panicked| ControlFlow::Break(failed(panicked))) {
-                ControlFlow::Continue(call) => running.push(to_reply(id, bytes, call)),
+                ControlFlow::Continue(call) => {
+                    running.push(to_reply(id, bytes, ready.register(id, is_cancellable, call)))
+                }
                 ControlFlow::Break(served) => {
                     running_bytes -= bytes;
                     ready.push(reply(id, served));
@@ -228,11 +270,15 @@ pub async fn run<S: Serve>(
             some = poll_fn(|context| serve.poll_answers(context)) => answers.extend(some),
             message = inbound.next(), if open && room => match message {
                 Some(Ok(message)) => {
+                    if !message.cancelled.is_empty() {
+                        ready.cancel(message.cancelled);
+                    }
                     for (position, PipelineCall { id, request }) in message.calls.into_iter().enumerate() {
                         match request {
                             Some(request) if position < PIPELINE_CALLS_MAX => {
                                 let bytes = requests::cost(&request);
                                 running_bytes += bytes;
+                                let is_cancellable = serve.is_cancellable(&request);
                                 let slot = proposed.vacant_entry();
                                 let number = first_number + slot.key();
                                 let begun = contain(Scope::Request, || serve.begin(Box::new(request), number));
@@ -242,10 +288,10 @@ pub async fn run<S: Serve>(
                                 });
                                 match begun {
                                     ControlFlow::Continue(PendingCall::Proposed(call)) => {
-                                        slot.insert((number, id, bytes, call));
+                                        slot.insert((number, id, bytes, is_cancellable, call));
                                     }
                                     ControlFlow::Continue(PendingCall::Runs(call)) => {
-                                        running.push(to_reply(id, bytes, call));
+                                        running.push(to_reply(id, bytes, ready.register(id, is_cancellable, call)));
                                     }
                                     ControlFlow::Break(served) => {
                                         running_bytes -= bytes;
@@ -293,6 +339,10 @@ fn to_reply<H>(
 ) -> impl Future<Output = ((PipelineReply, Option<H>), u64)> {
     let served = AssertUnwindSafe(call).catch_unwind();
     served.map(move |served| (reply(id, served.unwrap_or_else(|payload| failed(payload.into()))), bytes))
+}
+
+fn cancelled<H>() -> Served<H> {
+    Err(errors::deadline("forward (the sender cancelled the call)", Outcome::Unknown).into())
 }
 
 fn failed<H>(panicked: Panicked) -> Served<H> {

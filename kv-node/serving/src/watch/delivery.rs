@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_memory::StallTimer;
 use kv_node_base::refusals::{not_ready, refused};
 use kv_node_state::disk_reads::ReadPlan;
-use kv_node_state::errors::internal;
+use kv_node_state::errors::{internal, overloaded};
 use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_node_state::work::ReadKind;
 use kv_proto::bookmark::is_marker;
@@ -22,13 +23,15 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::keys;
 use kv_proto::limits::VALUE_BYTES_MAX;
 use kv_proto::pb::v1::watch_response::Response;
-use kv_proto::pb::v1::{KeyChange, KeyValue, WatchChanges};
+use kv_proto::pb::v1::{KeyChange, KeyValue, WatchBlocked, WatchChanges};
 use kv_proto::positions::position;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::{Lifetime, Versioned};
 use kv_raft::data_engine::{Change, DataError, ReadView};
 use tokio::sync::MutexGuard;
+use tokio::time::timeout;
 
+use super::credit::{Payment, change_bytes, message_bytes};
 use super::feed::ChangeBatch;
 use super::outbox::{Turn, UNSENT};
 use super::watcher::Watcher;
@@ -45,6 +48,9 @@ const LOOKUP_BYTES_MAX: usize = MESSAGE_BYTES + VALUE_BYTES_MAX;
 /// The previous values that a batch holds at once: a lookup, and the messages that are built, queued and being sent.
 const PREVIOUS_BYTES_MAX: usize = LOOKUP_BYTES_MAX + (UNSENT + 2) * MESSAGE_BYTES;
 
+/// How long a batch waits in memory for credit. It covers a round trip, but not a client that has stopped reading.
+const CREDIT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The previous value of each of some changes, or `None` for a new key.
 type PreviousValues = Vec<Option<Versioned>>;
 
@@ -56,6 +62,11 @@ pub(super) enum Delivery {
     Interrupted {
         /// The position of the last command that was sent, if any.
         sent: Option<Timestamp>,
+    },
+    /// The node that relays the watch has not granted credit in time, and the unsent changes were dropped.
+    Blocked {
+        /// The position of the first of them, which starts a command.
+        first_unsent: Timestamp,
     },
 }
 
@@ -85,6 +96,8 @@ impl Watcher {
         let mut left: VecDeque<Change> = changes.into_iter().filter(|change| self.options.takes(change)).collect();
         let mut message = WatchChanges { changes: Vec::with_capacity(left.len()), ..WatchChanges::default() };
         let mut bytes = 0;
+        let mut credit_bytes = 0;
+        let mut first_unsent = reached;
         let mut last = None;
         let mut sent = None;
         let mut is_within_command = false;
@@ -93,6 +106,8 @@ impl Watcher {
             _ => None,
         };
         let _alone = self.begin_sending().await;
+        // Changes that are read again must form the message for which the relay has reserved memory.
+        let mut reserved_bytes = self.credit.as_ref().and_then(|credit| credit.reserved_bytes());
         while !left.is_empty() {
             let before = match (first.take(), &history) {
                 (Some(first), _) => first,
@@ -107,23 +122,69 @@ impl Watcher {
             };
             for (change, before) in left.drain(..before.len()).zip(before) {
                 let own = change.bytes() + before.as_ref().map_or(0, |before| before.value.len());
-                if bytes > 0 && bytes + own > MESSAGE_BYTES {
-                    message.goes_on = last == Some(change.position);
+                let place = change.position;
+                let change = self.to_pb(change, before, cipher.as_deref())?;
+                let own_credit = change.as_ref().map_or(0, change_bytes);
+                let fills_reservation = reserved_bytes.is_some_and(|reserved| credit_bytes + own_credit > reserved);
+                if bytes > 0 && (bytes + own > MESSAGE_BYTES || fills_reservation) {
+                    message.goes_on = last == Some(place);
+                    if !self.pay(&message, is_within_command, &mut turn).await? {
+                        return Ok(Delivery::Blocked { first_unsent });
+                    }
                     is_within_command = message.goes_on;
                     sent = last.filter(|_| !is_within_command);
                     message.position = sent.map(|sent| position(range, sent));
                     self.send(Response::Changes(std::mem::take(&mut message)), None).await;
                     bytes = 0;
+                    credit_bytes = 0;
+                    reserved_bytes = None;
+                }
+                if bytes == 0 {
+                    first_unsent = place;
                 }
                 bytes += own;
-                last = Some(change.position);
-                message.changes.extend(self.to_pb(change, before, cipher.as_deref())?);
+                credit_bytes += own_credit;
+                last = Some(place);
+                message.changes.extend(change);
             }
+        }
+        if !self.pay(&message, is_within_command, &mut turn).await? {
+            return Ok(Delivery::Blocked { first_unsent });
         }
         message.position = Some(position(range, reached));
         message.timestamp = self.feeds.shared.response_timestamp(reached);
         self.send(Response::Changes(message), Some(turn)).await;
         Ok(Delivery::Complete)
+    }
+
+    /// Takes the credit for a message of a relayed watch. Returns false if the message must be dropped until the relay
+    /// grants it. The rest of a command cannot be dropped, so it waits like the response to a slow client.
+    async fn pay(
+        &self,
+        message: &WatchChanges,
+        is_within_command: bool,
+        turn: &mut Turn,
+    ) -> Result<bool, ServiceError> {
+        let Some(credit) = self.credit.as_ref().filter(|_| !message.changes.is_empty()) else { return Ok(true) };
+        let bytes = message_bytes(message);
+        // The turn covers the whole command, unless its previous values are too many to hold at once.
+        let starts_long_command = message.goes_on && !is_within_command;
+        let blocked =
+            WatchBlocked { bytes: if starts_long_command { bytes.max(turn.charge.bytes()) } else { bytes } as u64 };
+        loop {
+            match credit.pay(bytes, message.goes_on) {
+                Payment::Paid => return Ok(true),
+                Payment::MustAsk => self.send(Response::Blocked(blocked), None).await,
+                Payment::MustWait => {}
+            }
+            let may_stay = self.out.park(turn);
+            if is_within_command {
+                let answered = StallTimer::default().unless_stalled(&turn.charge, credit.answered()).await;
+                answered.ok_or_else(|| overloaded("the memory for changes that a client has not read"))?;
+            } else if !may_stay || timeout(CREDIT_TIMEOUT, credit.answered()).await.is_err() {
+                return Ok(false);
+            }
+        }
     }
 
     /// Like [`replaced`], and adds the memory for all previous values to `turn`.

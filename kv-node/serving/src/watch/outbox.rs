@@ -8,15 +8,19 @@
 //!
 //! Not here: dropping a client that has stalled (kv-node-listeners, `unsent`).
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use futures::Stream;
 use kv_memory::Charge;
 use kv_proto::pb::v1::WatchResponse;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use crate::serve::forwarded_client;
 
 /// Capacity of the queue to the client, and the number of live turns: one message is sent while the next is built.
 pub(super) const UNSENT: usize = 2;
@@ -27,25 +31,34 @@ const QUEUED_BYTES_MAX: usize = 1 << 20;
 /// A part may queue this much whatever the other parts have queued, so that busy watches do not detach quiet ones.
 const PART_QUEUED_BYTES_MIN: usize = 1 << 10;
 
+/// The most of a stream's changes that are in transit between two nodes: reserved at the relay, or waiting for a
+/// reservation at their source. A single message may be larger.
+const TRANSIT_BYTES_MAX: usize = 4 << 20;
+
 /// The kinds of turns. Each has its own queue, so that live changes do not wait for replays.
 #[derive(Clone, Copy)]
 pub(super) enum Lane {
     /// For changes that are in memory.
     Live,
-    /// For changes that must be fetched from disk, or again from another node.
+    /// For changes that must be fetched from disk.
     Replay,
 }
 
 /// The right to build messages for a stream, with the memory for them.
 pub(super) struct Turn {
     pub(super) charge: Charge,
-    _permit: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Turn {
-    /// For messages that another node has built, which need only memory.
+    /// For messages that another node has built. See [`Outbox::enter_transit`].
     pub(super) fn relayed(charge: Charge) -> Self {
-        Self { charge, _permit: None }
+        Self { charge, permit: None }
+    }
+
+    /// Moves the memory and the place in the stream to a new turn.
+    pub(super) fn take(&mut self) -> Self {
+        Self { charge: self.charge.take(), permit: self.permit.take() }
     }
 
     /// Waits for memory. The caller first drops what it has read and could not charge, and reads it again afterwards.
@@ -69,7 +82,12 @@ pub struct Outbox {
     messages: mpsc::Sender<Unsent>,
     live_turns: Arc<Semaphore>,
     replay_turns: Arc<Semaphore>,
+    replays_max: usize,
+    /// A permit for each byte of [`TRANSIT_BYTES_MAX`].
+    transit: Arc<Semaphore>,
     queued_bytes: AtomicUsize,
+    /// The outboxes of the tenants whose watches another node relays on this stream.
+    tenants: Mutex<BTreeMap<u32, Weak<Outbox>>>,
 }
 
 /// The receiving end of a watch stream. A message stays charged until the next one is requested.
@@ -82,14 +100,47 @@ impl Outbox {
     /// Creates both ends of a stream that runs up to `replays_max` replays at once, beside sending one.
     pub(super) fn new(client: u32, replays_max: usize) -> (Arc<Self>, Messages) {
         let (sender, messages) = mpsc::channel(UNSENT);
-        let outbox = Self {
+        (Self::sending_to(sender, client, replays_max), Messages { messages, sending: None })
+    }
+
+    fn sending_to(messages: mpsc::Sender<Unsent>, client: u32, replays_max: usize) -> Arc<Self> {
+        Arc::new(Self {
             client,
-            messages: sender,
+            messages,
             live_turns: Arc::new(Semaphore::new(UNSENT)),
             replay_turns: Arc::new(Semaphore::new(replays_max + 1)),
+            replays_max,
+            transit: Arc::new(Semaphore::new(TRANSIT_BYTES_MAX)),
             queued_bytes: AtomicUsize::new(0),
-        };
-        (Arc::new(outbox), Messages { messages, sending: None })
+            tenants: Mutex::default(),
+        })
+    }
+
+    /// Returns the outbox for one tenant's watches on another node's stream. It has its own turns and limits, so that a
+    /// tenant that waits for memory delays no other.
+    pub(super) fn for_tenant(&self, tenant: u32) -> Arc<Self> {
+        let mut tenants = self.tenants.lock();
+        if let Some(outbox) = tenants.get(&tenant).and_then(Weak::upgrade) {
+            return outbox;
+        }
+        tenants.retain(|_, outbox| outbox.strong_count() > 0);
+        let outbox = Self::sending_to(self.messages.clone(), forwarded_client(self.client, tenant), self.replays_max);
+        tenants.insert(tenant, Arc::downgrade(&outbox));
+        outbox
+    }
+
+    /// Waits until changes of this size may be on their way from another node. `turn` keeps that place until they are sent.
+    pub(super) async fn enter_transit(&self, turn: &mut Turn, bytes: usize) {
+        turn.permit = None;
+        turn.permit = Arc::clone(&self.transit).acquire_many_owned(transit_permits(bytes)).await.ok();
+    }
+
+    /// Lets other watches have their turns while `turn` waits for credit. Returns whether its changes may stay in memory
+    /// meanwhile.
+    pub(super) fn park(&self, turn: &mut Turn) -> bool {
+        turn.permit = None;
+        turn.permit = Arc::clone(&self.transit).try_acquire_many_owned(transit_permits(turn.charge.bytes())).ok();
+        turn.permit.is_some()
     }
 
     /// Waits for a turn, first come, first served. `charge` is empty.
@@ -98,7 +149,7 @@ impl Outbox {
             Lane::Live => &self.live_turns,
             Lane::Replay => &self.replay_turns,
         };
-        Turn { _permit: Arc::clone(turns).acquire_owned().await.ok(), charge }
+        Turn { permit: Arc::clone(turns).acquire_owned().await.ok(), charge }
     }
 
     /// Waits until the client has read the messages that are waiting now.
@@ -132,6 +183,10 @@ impl Outbox {
         self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         queue.set(queue.bytes() - bytes);
     }
+}
+
+fn transit_permits(bytes: usize) -> u32 {
+    u32::try_from(bytes.min(TRANSIT_BYTES_MAX)).unwrap_or(u32::MAX)
 }
 
 impl Stream for Messages {

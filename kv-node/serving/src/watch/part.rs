@@ -2,35 +2,26 @@
 //!
 //! Invariants: when its keys move to another shard, a part ends at a position up to which all changes were delivered.
 //!
-//! Not here: finding the shard for a key range (`watcher`).
+//! Not here: finding the shard for a key range (`watcher`); the changes of another node (`relay`).
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
-use kv_memory::Charge;
-use kv_node_base::refusals::not_ready;
 use kv_node_state::disk_reads::ReadPlan;
 use kv_node_state::work::ReadKind;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::limits::BATCH_BYTES_MAX;
-use kv_proto::pb::v1::watch_response::Response;
-use kv_proto::pb::v1::{KeyChange, WatchChanges, WatchRequest, WatchResponse};
 use kv_proto::positions::Positions;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::{Changes, Gap};
-use prost::Message as _;
-use tokio::sync::mpsc;
-use tokio::time::timeout;
-use tonic::Streaming;
 
 use super::delivery::Delivery;
 use super::feed::{ChangeBatch, Feed, PAGE_BYTES, Subscription};
 use super::outbox::{Lane, Turn};
-use super::relay_memory::RelayMemory;
+use super::relay::{Relay, WINDOW_BYTES};
 use super::watcher::Watcher;
 
 /// Backoff before a part is reopened, so that the catalog and the local replica can agree on the range.
@@ -39,39 +30,18 @@ const REOPEN_BACKOFF: Duration = Duration::from_millis(20);
 /// A page from disk ends with a whole commit. Only rewritten values, as of new expiry times, can make it larger.
 const REPLAY_BYTES_MAX: usize = PAGE_BYTES + BATCH_BYTES_MAX;
 
-/// A command from another node is collected up to this size before it is relayed. Only its previous values or rewritten
-/// values can make it larger.
-const COLLECTED_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
-
-/// How long a partly relayed command may keep the watch's other parts waiting for its next message.
-const NEXT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long relayed changes may wait for the client before the watch at the other node is closed. Its unread messages
-/// would fill the flow-control window that all requests to that node share.
-const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The memory of an idle part besides its keys: its future, and its subscription and queue at the feed.
 pub(super) const PART_BYTES: usize = 1 << 10;
 
-/// The additional memory of a part at another node, mostly the buffers of its gRPC stream.
-const REMOTE_BYTES: usize = 16 << 10;
+/// The additional memory of a part at another node: its window, and its place on the stream.
+const REMOTE_BYTES: usize = WINDOW_BYTES + 256;
 
 /// The source of a part's changes.
 pub(super) enum Source {
     /// This node's replica.
     Local(Arc<Feed>),
     /// Another node.
-    Remote(Box<Remote>),
-    /// No source yet: another node has only reported the position, from which the part is reopened.
-    Pending,
-}
-
-/// A watch that this node has opened at another node.
-pub(super) struct Remote {
-    pub(super) answers: Streaming<WatchResponse>,
-    pub(super) memory: RelayMemory,
-    /// Keeps the remote watch alive, which ends when this sender is dropped.
-    pub(super) _requests: mpsc::Sender<WatchRequest>,
+    Remote(Box<Relay>),
 }
 
 /// The key range of a watch within one shard.
@@ -102,7 +72,6 @@ impl WatchPart {
                 part.follow().and_then(move |left| watcher.open(left).boxed()).boxed()
             }
             Source::Remote(other) => follow_remote(other, range, position, watcher).boxed(),
-            Source::Pending => watcher.open(vec![(range, position)]).boxed(),
         }
     }
 }
@@ -118,13 +87,25 @@ struct LocalPart<'a> {
     reported: Timestamp,
 }
 
+/// What a part does after it has tried to send a batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NextStep {
+    Continue,
+    /// Leave the feed until the relay grants credit, and then read the unsent changes again.
+    AwaitCredit,
+    Reopen,
+}
+
 impl LocalPart<'_> {
     /// Catches up with the feed, subscribes, and starts over when it is detached. All work happens in boxed futures,
     /// because every idle or waiting part pays for the size of this one.
     async fn follow(mut self) -> Result<ResumePoints, ServiceError> {
         let watcher = self.watcher;
         'serving: loop {
-            let is_served = if self.feed.is_buffered(self.position, &self.range) {
+            if let Some(credit) = &watcher.credit {
+                Box::pin(credit.answered()).await;
+            }
+            let step = if self.feed.is_buffered(self.position, &self.range) {
                 let turn = watcher.turn(Lane::Live).await;
                 Box::pin(self.send_page(turn)).await?
             } else {
@@ -132,8 +113,10 @@ impl LocalPart<'_> {
                 let turn = watcher.turn(Lane::Replay).await;
                 Box::pin(self.send_page(turn)).await?
             };
-            if !is_served {
-                break;
+            match step {
+                NextStep::Continue => {}
+                NextStep::AwaitCredit => continue,
+                NextStep::Reopen => break,
             }
             let Some(subscription) = self.join() else {
                 if self.feed.has_ended() {
@@ -147,8 +130,10 @@ impl LocalPart<'_> {
                     break left_at;
                 }
                 let turn = watcher.turn(Lane::Live).await;
-                if !Box::pin(self.send_queued(&subscription, turn)).await? {
-                    break 'serving;
+                match Box::pin(self.send_queued(&subscription, turn)).await? {
+                    NextStep::Continue => {}
+                    NextStep::AwaitCredit => continue 'serving,
+                    NextStep::Reopen => break 'serving,
                 }
             };
             self.position = self.position.max(left_at);
@@ -161,8 +146,8 @@ impl LocalPart<'_> {
         self.feed.join(selector, *slots, &self.range, self.position, out, self.watcher.response_charge())
     }
 
-    /// Reads and sends the next changes. Returns false if the part must be reopened.
-    async fn send_page(&mut self, mut turn: Turn) -> Result<bool, ServiceError> {
+    /// Reads and sends the next changes.
+    async fn send_page(&mut self, mut turn: Turn) -> Result<NextStep, ServiceError> {
         while let Some(page) = self.read_page().await {
             let bytes = page.memory_bytes();
             if turn.charge.try_overdraw(bytes) {
@@ -173,7 +158,7 @@ impl LocalPart<'_> {
         }
         self.send(ChangeBatch { changes: Vec::new(), reached: self.position }, turn).await?;
         tokio::time::sleep(REOPEN_BACKOFF).await;
-        Ok(false)
+        Ok(NextStep::Reopen)
     }
 
     /// Reads changes that are older than the change buffer from disk. Needs retention or a pinned snapshot.
@@ -197,34 +182,38 @@ impl LocalPart<'_> {
         Some(ChangeBatch { changes: found.changes, reached: found.reached })
     }
 
-    async fn send_queued(&mut self, subscription: &Subscription, mut turn: Turn) -> Result<bool, ServiceError> {
+    async fn send_queued(&mut self, subscription: &Subscription, mut turn: Turn) -> Result<NextStep, ServiceError> {
         let batch = subscription.take(&mut turn);
         self.send(batch, turn).await
     }
 
-    /// Sends a batch if it contains changes or advances the reported position. Returns false if previous values are
-    /// needed and the replica is gone or no longer serves the keys, so that the part is reopened.
-    async fn send(&mut self, batch: ChangeBatch, turn: Turn) -> Result<bool, ServiceError> {
+    /// Sends a batch if it contains changes or advances the reported position. The part is reopened if previous values
+    /// are needed and the replica is gone or no longer serves the keys.
+    async fn send(&mut self, batch: ChangeBatch, turn: Turn) -> Result<NextStep, ServiceError> {
         // Progress counts as new, so that the client can resume from here even if no change follows for long.
         if batch.changes.is_empty() && batch.reached <= self.reported {
-            return Ok(true);
+            return Ok(NextStep::Continue);
         }
         let needs_history = self.watcher.options.previous && !batch.changes.is_empty();
         let history = if needs_history { self.feed.view() } else { None };
         if needs_history && history.is_none() {
-            return Ok(false);
+            return Ok(NextStep::Reopen);
         }
         let reached = batch.reached;
         match self.watcher.send_batch(&self.range, batch, history, turn).await? {
             Delivery::Complete => {
                 self.position = self.position.max(reached);
                 self.reported = self.position;
-                Ok(true)
+                Ok(NextStep::Continue)
+            }
+            Delivery::Blocked { first_unsent } => {
+                self.position = self.position.max(Timestamp(first_unsent.0.saturating_sub(1)));
+                Ok(NextStep::AwaitCredit)
             }
             Delivery::Interrupted { sent } => {
                 self.position = sent.unwrap_or(self.position);
                 tokio::time::sleep(REOPEN_BACKOFF).await;
-                Ok(false)
+                Ok(NextStep::Reopen)
             }
         }
     }
@@ -232,115 +221,18 @@ impl LocalPart<'_> {
 
 /// Relays the changes of another node, and then reopens the part with the memory that it has waited for, if any.
 async fn follow_remote(
-    remote: Box<Remote>,
+    relay: Box<Relay>,
     range: KeyRange,
     position: Timestamp,
     watcher: &Watcher,
 ) -> Result<Vec<WatchPart>, ServiceError> {
     let mut positions = Positions::default();
     positions.reach(&range, position);
-    let mut memory = RelayMemory::new(relay_changes(remote, &mut positions, watcher).await?);
+    let mut memory = relay.run(&mut positions, watcher).await?;
     let left: ResumePoints = positions.iter().map(|(range, position)| (range.clone(), position)).collect();
     let mut parts = memory.hold_during(watcher.open(left).boxed()).await?;
-    if let Some(WatchPart { source: Source::Remote(remote), .. }) = parts.first_mut() {
-        remote.memory = memory;
+    if let Some(WatchPart { source: Source::Remote(relay), .. }) = parts.first_mut() {
+        relay.memory = memory;
     }
     Ok(parts)
-}
-
-/// Relays changes until the part must be reopened. Returns the reservation for changes that did not fit, or else an
-/// empty charge.
-async fn relay_changes(
-    mut remote: Box<Remote>,
-    positions: &mut Positions,
-    watcher: &Watcher,
-) -> Result<Charge, ServiceError> {
-    let mut begun = Vec::new();
-    let mut begun_bytes = 0;
-    // If the connection breaks for any reason, the part resumes at another node.
-    while let Ok(Some(WatchResponse { response: Some(response), .. })) =
-        remote.memory.hold_during(remote.answers.message()).await
-    {
-        let changes = match response {
-            Response::Started(_) => continue,
-            Response::Changes(changes) => changes,
-            Response::Ended(failure) => {
-                let error = ServiceError::from_failure(failure);
-                if !error.retry().helps() {
-                    return Err(error);
-                }
-                break;
-            }
-        };
-        let encoded_bytes = changes.encoded_len();
-        // The state of the part covers a progress notification, which must not use up a reservation.
-        if !changes.changes.is_empty()
-            && let Err(bytes) = remote.memory.try_add(encoded_bytes + changes.changes.len() * size_of::<KeyChange>())
-        {
-            // Wait without holding anything, and then fetch these changes again.
-            drop((remote, changes, begun));
-            let mut turn = watcher.turn(Lane::Replay).await;
-            watcher.out.room().await;
-            turn.reserve(bytes).await;
-            return Ok(turn.charge);
-        }
-        note_position(positions, &changes);
-        // Relay only complete commands if possible. After a failover, the next node repeats a partial one.
-        let goes_on = changes.goes_on;
-        begun_bytes += encoded_bytes;
-        begun.push(changes);
-        if goes_on && begun_bytes <= COLLECTED_BYTES_MAX {
-            continue;
-        }
-        begun_bytes = 0;
-        let messages = std::mem::take(&mut begun);
-        let turn = remote.memory.take();
-        if goes_on {
-            let _alone = watcher.begin_sending().await;
-            watcher.relay(messages, None).await?;
-            relay_rest(&mut remote.answers, positions, watcher, turn).await?;
-            continue;
-        }
-        let mut relay = pin!(async {
-            let _alone = watcher.begin_sending().await;
-            watcher.relay(messages, turn).await
-        });
-        let Ok(relayed) = timeout(RELAY_TIMEOUT, &mut relay).await else {
-            drop(remote);
-            relay.await?;
-            break;
-        };
-        relayed?;
-    }
-    Ok(watcher.response_charge())
-}
-
-/// Relays the remaining messages of a command as they arrive. If they do not, the watch fails with a retryable error,
-/// upon which the client discards the partial command and resumes. `turn` has covered the collected messages, and so
-/// suffices for the few that are unsent at a time.
-async fn relay_rest(
-    answers: &mut Streaming<WatchResponse>,
-    positions: &mut Positions,
-    watcher: &Watcher,
-    turn: Option<Turn>,
-) -> Result<(), ServiceError> {
-    while let Ok(Ok(Some(WatchResponse { response: Some(Response::Changes(changes)), .. }))) =
-        timeout(NEXT_MESSAGE_TIMEOUT, answers.message()).await
-    {
-        note_position(positions, &changes);
-        if !changes.goes_on {
-            return watcher.relay(vec![changes], turn).await;
-        }
-        watcher.relay(vec![changes], None).await?;
-    }
-    let why = "the node that served this watch stopped in the middle of a large commit".to_owned();
-    Err(not_ready(why, REOPEN_BACKOFF))
-}
-
-fn note_position(positions: &mut Positions, changes: &WatchChanges) {
-    if let Some(reported) = &changes.position
-        && let Some(range) = KeyRange::new(reported.start.clone(), reported.end.clone())
-    {
-        positions.reach(&range, Timestamp(reported.place));
-    }
 }

@@ -1,8 +1,9 @@
 //! The memory for the changes that a part collects from another node.
 //!
-//! If changes do not fit, the part closes its watch at that node, waits for their memory, and fetches them again.
+//! The part reserves it before the other node sends the changes. If they arrive without a reservation and do not fit,
+//! the part closes its watch at that node, reserves their memory, and fetches them again.
 //!
-//! Invariants: the part keeps that reservation until the changes are back, or else it could starve, but for at most
+//! Invariants: the part keeps a reservation until its changes arrive, or else it could starve, but for at most
 //! [`RESERVATION_TIMEOUT`] and the time that they need on a slow link.
 
 use std::pin::pin;
@@ -11,35 +12,49 @@ use std::time::Duration;
 use kv_memory::Charge;
 use tokio::time::{Instant, timeout_at};
 
-use super::outbox::Turn;
+use super::outbox::{Outbox, Turn};
 
-/// The changes may never come back, as after a split, and two nodes may each hold the overdraft that the other needs.
+/// The changes may never come, as after a split, and two nodes may each hold the overdraft that the other needs.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// 4 Mbit/s.
+/// The rate of the slowest link that is supported, 4 Mbit/s.
 const SLOW_LINK_BYTES_PER_MS: usize = 500;
 
 /// The charge of a relayed part.
 pub(super) struct RelayMemory {
-    charge: Charge,
+    turn: Turn,
     collected_bytes: usize,
     /// Until this time, the charge may exceed the collected changes.
     reserved_until: Option<Instant>,
 }
 
 impl RelayMemory {
-    /// `charge` is empty, or reserved for changes that are fetched again.
+    /// `charge` is empty.
     pub(super) fn new(charge: Charge) -> Self {
-        let transfer = Duration::from_millis((charge.bytes() / SLOW_LINK_BYTES_PER_MS) as u64);
-        let reserved_until = (charge.bytes() > 0).then(|| Instant::now() + RESERVATION_TIMEOUT + transfer);
-        Self { charge, collected_bytes: 0, reserved_until }
+        Self { turn: Turn::relayed(charge), collected_bytes: 0, reserved_until: None }
+    }
+
+    pub(super) fn collected_bytes(&self) -> usize {
+        self.collected_bytes
+    }
+
+    /// Waits until the client's stream has room, and then for the memory of further changes. Replaces an unused
+    /// reservation.
+    pub(super) async fn reserve(&mut self, out: &Outbox, bytes: usize) {
+        self.end_reservation();
+        if self.collected_bytes == 0 {
+            out.enter_transit(&mut self.turn, bytes).await;
+        }
+        self.turn.reserve(self.collected_bytes.saturating_add(bytes)).await;
+        let transfer = Duration::from_millis((bytes / SLOW_LINK_BYTES_PER_MS) as u64);
+        self.reserved_until = Some(Instant::now() + RESERVATION_TIMEOUT + transfer);
     }
 
     /// Waits for the other node, and meanwhile releases the reservation if it expires.
     pub(super) async fn hold_during<T>(&mut self, call: impl Future<Output = T>) -> T {
         let mut call = pin!(call);
         if let Some(deadline) = self.reserved_until {
-            match timeout_at(deadline, &mut call).await {
+            match Box::pin(timeout_at(deadline, &mut call)).await {
                 Ok(result) => return result,
                 Err(_) => self.end_reservation(),
             }
@@ -51,7 +66,8 @@ impl RelayMemory {
     pub(super) fn try_add(&mut self, bytes: usize) -> Result<(), usize> {
         self.collected_bytes += bytes;
         let total = self.collected_bytes;
-        if total <= self.charge.bytes() || self.charge.try_overdraw(total) { Ok(()) } else { Err(total) }
+        let charge = &mut self.turn.charge;
+        if total <= charge.bytes() || charge.try_overdraw(total) { Ok(()) } else { Err(total) }
     }
 
     /// Moves the memory of the collected changes, if any, to the turn that sends them.
@@ -61,12 +77,15 @@ impl RelayMemory {
         }
         self.end_reservation();
         self.collected_bytes = 0;
-        Some(Turn::relayed(self.charge.take()))
+        Some(self.turn.take())
     }
 
     fn end_reservation(&mut self) {
         if self.reserved_until.take().is_some() {
-            self.charge.set(self.collected_bytes);
+            self.turn.charge.set(self.collected_bytes);
+            if self.collected_bytes == 0 {
+                drop(self.turn.take());
+            }
         }
     }
 }
@@ -82,9 +101,11 @@ mod tests {
     /// Returns a reservation of 100 bytes, and a charge that waits for them.
     fn contended() -> (RelayMemory, Charge) {
         let account = Account::new(0);
-        let [mut reserved, mut rival] = [(); 2].map(|()| account.charge(Class::Responses, Owner::default()));
-        assert!(reserved.try_overdraw(100) && rival.resize(100).now_or_never().is_none());
-        (RelayMemory::new(reserved), rival)
+        let [reserved, mut rival] = [(); 2].map(|()| account.charge(Class::Responses, Owner::default()));
+        let mut memory = RelayMemory::new(reserved);
+        memory.reserve(&Outbox::new(1, 1).0, 100).now_or_never().unwrap();
+        assert!(rival.resize(100).now_or_never().is_none());
+        (memory, rival)
     }
 
     #[tokio::test(start_paused = true)]
@@ -97,6 +118,20 @@ mod tests {
         assert_eq!([turn.charge.bytes(), rival.bytes()], [80, 0]);
         drop(turn);
         assert_eq!((rival.bytes(), memory.try_add(10)), (100, Err(10)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_reads_nothing_gets_few_reservations_however_many_parts_it_has() {
+        let account = Account::new(1 << 30);
+        let (out, _unread) = Outbox::new(1, 1);
+        let reserve = || {
+            let mut memory = RelayMemory::new(account.charge(Class::Responses, Owner::default()));
+            memory.reserve(&out, 1 << 20).now_or_never().map(|()| memory)
+        };
+        let mut reserved: Vec<_> = std::iter::from_fn(reserve).take(100).collect();
+        assert_eq!(reserved.len(), 4);
+        reserved[0].hold_during(sleep(RESERVATION_TIMEOUT * 3)).await;
+        assert!(reserve().is_some(), "an expired reservation makes room");
     }
 
     #[tokio::test(start_paused = true)]

@@ -32,6 +32,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::DropGuard;
 use tonic::Status;
 
+use super::credit::Credit;
 use super::outbox::Outbox;
 use super::part::ResumePoints;
 use super::watcher::{self, WatchOptions, Watcher, span};
@@ -41,12 +42,17 @@ use crate::requests::local::check_level;
 use crate::requests::validate::{Violations, header_of};
 use crate::serve::Requester;
 
-/// Maximum number of watches per stream.
+/// Maximum number of watches on a client's stream. Only memory limits those that another node relays with credit.
 const WATCHES_MAX: usize = 16_384;
 
 /// The active watches of a stream, by id. Removing an entry cancels its watch. The watches hold weak references, so they
 /// also end if the stream's future is dropped.
-type ActiveWatches = Arc<Mutex<HashMap<u64, DropGuard>>>;
+type ActiveWatches = Arc<Mutex<HashMap<u64, ActiveWatch>>>;
+
+struct ActiveWatch {
+    credit: Option<Arc<Credit>>,
+    _stop: DropGuard,
+}
 
 /// Copies a key that a watch keeps, because a slice would keep the whole request in memory.
 fn detached(key: &[u8]) -> Bytes {
@@ -109,6 +115,15 @@ pub async fn run(
                 running.lock().remove(&watch_id);
                 Ok(())
             }
+            Some(Request::Credit(more)) => {
+                // The watch may have ended meanwhile.
+                running
+                    .lock()
+                    .get(&watch_id)
+                    .and_then(|watch| watch.credit.as_ref())
+                    .inspect(|credit| credit.add(more));
+                Ok(())
+            }
             None => Err(ServiceError::invalid("request", "is required").into()),
         };
         if let Err(error) = begun {
@@ -130,8 +145,18 @@ fn begin(
     running: &ActiveWatches,
 ) -> Result<(), Explained> {
     let shared = &feeds.shared;
-    let StartWatch { header, keys, after, keys_only, slots, previous, without_puts, without_deletes, after_timestamp } =
-        start;
+    let StartWatch {
+        header,
+        keys,
+        after,
+        keys_only,
+        slots,
+        previous,
+        without_puts,
+        without_deletes,
+        after_timestamp,
+        credit_bytes,
+    } = start;
     let committed_after = marker::committed_after(&after).unwrap_or(Timestamp(after_timestamp));
     let options = WatchOptions { keys_only, previous, puts: !without_puts, deletes: !without_deletes, committed_after };
     let mut header = header_of(&header).clone();
@@ -196,6 +221,7 @@ fn begin(
     }
     // In a hash keyspace, the encoded ranges already select the slots.
     let slots = known.filter(|_| space.layout == Layout::Range);
+    let credit = (is_relayed && credit_bytes > 0).then(|| Arc::new(Credit::new(credit_bytes as usize)));
     let watcher = Watcher {
         id,
         feeds: Arc::clone(feeds),
@@ -212,7 +238,8 @@ fn begin(
         options,
         send_lock: Default::default(),
         replays: Semaphore::new(feeds.shared.disk_reads.work().threads()),
-        out: Arc::clone(out),
+        out: if credit.is_some() { out.for_tenant(space.tenant) } else { Arc::clone(out) },
+        credit,
     };
     watcher.check()?;
     Ok(spawn(watcher, from, running)?)
@@ -252,13 +279,13 @@ fn spawn(watcher: Watcher, from: ResumePoints, running: &ActiveWatches) -> Resul
     let stop = watcher.feeds.stop.child_token();
     {
         let mut running = running.lock();
-        if running.len() >= WATCHES_MAX {
+        if running.len() >= WATCHES_MAX && watcher.credit.is_none() {
             return Err(overloaded("the number of watches on this stream"));
         }
         if running.contains_key(&id) {
             return Err(ServiceError::invalid("watch_id", "is already in use on this stream"));
         }
-        running.insert(id, stop.clone().drop_guard());
+        running.insert(id, ActiveWatch { credit: watcher.credit.clone(), _stop: stop.clone().drop_guard() });
     }
     let running = Arc::downgrade(running);
     let feeds = Arc::clone(&watcher.feeds);

@@ -29,10 +29,8 @@ use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
-use kv_proto::levels::LINEAGE;
-use kv_proto::limits::MESSAGE_BYTES_MAX;
+use kv_proto::levels::{LINEAGE, PEER_STREAMS};
 use kv_proto::pb::access::v1::Verb;
-use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::start_watch::Keys;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
@@ -46,14 +44,16 @@ use kv_proto::watch_index::KeySelector;
 use kv_raft::data_engine::{Change, ReadKeys, ReadView};
 use kv_raft::replica::ReadMode;
 use prost::Message as _;
-use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep};
-use tokio_stream::wrappers::ReceiverStream;
 
 use super::Feeds;
+use super::credit::Credit;
 use super::marker::{self, FIRST_POSITION};
 use super::outbox::{Lane, Outbox, Turn};
-use super::part::{PART_BYTES, Remote, ResumePoints, Source, WatchPart};
+use super::part::{PART_BYTES, ResumePoints, Source, WatchPart};
+use super::relay::{Relay, WINDOW_BYTES};
+use super::relay_inbox::RelayInbox;
 use super::relay_memory::RelayMemory;
 use crate::requests::Origin;
 use crate::requests::scan::ranges::below;
@@ -125,6 +125,8 @@ pub(super) struct Watcher {
     /// Limits the parts that queue for a replay, so that a watch of many shards does not hold up other watches.
     pub(super) replays: Semaphore,
     pub(super) out: Arc<Outbox>,
+    /// Set if another node relays the watch, and limits what it may send.
+    pub(super) credit: Option<Arc<Credit>>,
 }
 
 /// Returns a range of encoded keys that includes all watched keys, and possibly others.
@@ -231,7 +233,7 @@ impl Watcher {
 
     /// Returns an empty charge for changes on their way to the client.
     pub(super) fn response_charge(&self) -> Charge {
-        self.charge(Class::Responses)
+        self.charge(if self.credit.is_some() { Class::ForwardedResponses } else { Class::Responses })
     }
 
     /// Waits until the stream has room for this watch's next changes.
@@ -451,8 +453,7 @@ impl Watcher {
         position: Timestamp,
     ) -> Result<WatchPart, ServiceError> {
         let shared = &self.feeds.shared;
-        let channel = shared.peers.channel(address, CONNECT_TIMEOUT).await?;
-        let mut client = KvServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let has_credit = shared.host.context().level() >= PEER_STREAMS;
         let start = StartWatch {
             header: Some(RequestHeader {
                 hops: 1,
@@ -471,35 +472,20 @@ impl Watcher {
             without_deletes: !self.options.deletes,
             slots: self.slots.map(Slots::to_pb),
             after_timestamp: self.options.committed_after.0,
+            credit_bytes: if has_credit { WINDOW_BYTES as u32 } else { 0 },
         };
-        let start = WatchRequest { watch_id: 1, request: Some(Request::Start(start)) };
-        let (requests, sent) = mpsc::channel(1);
-        // The new channel has capacity for this message.
-        let _ = requests.try_send(start);
-        let status = |status: tonic::Status| {
-            let reported = ServiceError::from_status(&status);
-            if reported.is_broken_connection() { no_leader(shard) } else { reported }
+        let inbox =
+            if has_credit { RelayInbox::with_credit() } else { RelayInbox::without_credit(self.response_charge()) };
+        let start = |watch_id| WatchRequest { watch_id, request: Some(Request::Start(start)) };
+        let mut exchange = self.feeds.relays.open(&shared.peers, address, CONNECT_TIMEOUT, inbox, start).await?;
+        let started = match tokio::time::timeout(OPEN_TIMEOUT, exchange.next()).await.map_err(|_| no_leader(shard))? {
+            Ok(Response::Started(started)) => started,
+            Ok(Response::Ended(failure)) => return Err(errors::from_peer(ServiceError::from_failure(failure), shard)),
+            Ok(Response::Changes(_) | Response::Blocked(_)) => return Err(no_leader(shard)),
+            Err(interrupted) => return Err(interrupted.refusal.unwrap_or_else(|| no_leader(shard))),
         };
-        let begun = async {
-            let mut answers = client.watch(ReceiverStream::new(sent)).await.map_err(status)?.into_inner();
-            let first = answers.message().await.map_err(status)?.and_then(|answer| answer.response);
-            match first {
-                Some(Response::Started(started)) => Ok((answers, started)),
-                Some(Response::Ended(failure)) => Err(errors::from_peer(ServiceError::from_failure(failure), shard)),
-                Some(Response::Changes(_)) | None => Err(no_leader(shard)),
-            }
-        };
-        let (answers, started) =
-            tokio::time::timeout(OPEN_TIMEOUT, begun).await.map_err(|_| no_leader(shard)).and_then(|begun| begun)?;
-        // A barrier asks the leader of every shard. Streams that stayed open would fill the connection that forwarded
-        // requests share.
-        let is_barrier = matches!(self.start_mode(), ReadMode::Snapshot { .. }) && position == Timestamp(0);
-        let source = if is_barrier {
-            Source::Pending
-        } else {
-            let memory = RelayMemory::new(self.response_charge());
-            Source::Remote(Box::new(Remote { answers, memory, _requests: requests }))
-        };
+        let memory = RelayMemory::new(self.response_charge());
+        let source = Source::Remote(Box::new(Relay::new(exchange, memory, has_credit)));
         let position = started.positions.iter().map(|position| Timestamp(position.place)).min().unwrap_or(position);
         Ok(WatchPart { range, position, source })
     }

@@ -1,8 +1,12 @@
 //! The client for node-to-node RPCs other than Raft: joining, fetching the catalog, controller steps, tenant keys and
 //! status.
 //!
-//! Invariants: every call has a timeout. A dead node costs one connect timeout, after which a circuit breaker fails
-//! calls at once. The first call after a restart or a rotation of the secret succeeds.
+//! Besides Raft's, a node has up to three connections to each peer (docs/adr/0133): for these calls, for forwarded
+//! key-value requests, and for relayed watches and Redis commands.
+//!
+//! Invariants: the node's own calls never wait behind clients' data; every call has a timeout. A dead node costs one
+//! connect timeout, after which a circuit breaker fails calls at once. The first call after a restart or a rotation of
+//! the secret succeeds.
 //!
 //! Not here: the server side (`services::peer`), forwarding data requests (`serve`).
 
@@ -11,8 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use kv_client::connection::ConnectionError;
-use kv_client::connection::{NodeConnection, NodePool};
+use kv_client::connection::{ConnectionError, ConnectionId, ConnectionOptions, NodeConnection, NodePool};
 use kv_net::dial::{DialError, Settings, dial};
 use kv_net::tls::connector::Connector;
 use kv_node_base::config::Config;
@@ -33,6 +36,7 @@ use tonic::Request;
 use tonic::transport::Channel;
 
 use super::address_book::AddressBook;
+use crate::connections::limits::NODE_AGENT;
 use crate::unary;
 
 /// Timeout of a status request: longer than a disk's garbage collection stall, but short enough for interactive use.
@@ -41,7 +45,9 @@ pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The client for other nodes. Clones share their connections.
 #[derive(Clone)]
 pub struct Peers {
-    pool: Opaque<NodePool>,
+    control_pool: Opaque<NodePool>,
+    request_pool: Opaque<NodePool>,
+    stream_pool: Opaque<NodePool>,
     view: Arc<ArcSwap<CatalogView>>,
     own: Arc<LocalAddresses>,
     tls: Opaque<Connector>,
@@ -78,17 +84,32 @@ impl LocalAddresses {
 }
 
 impl Peers {
-    /// Creates a client that uses this connection pool and the catalog's addresses.
+    /// Creates a client that uses the catalog's addresses.
     #[must_use]
-    pub fn new(
-        pool: NodePool,
-        view: Arc<ArcSwap<CatalogView>>,
-        config: &Config,
-        tls: &Connector,
-        address_book: AddressBook,
-    ) -> Self {
+    pub fn new(view: Arc<ArcSwap<CatalogView>>, config: &Config, tls: &Connector, address_book: AddressBook) -> Self {
         let own = Arc::new(LocalAddresses::of(config));
-        Self { pool: Opaque::new(pool), view, own, tls: Opaque::new(tls.clone()), address_book: Arc::new(address_book) }
+        let mut options = ConnectionOptions::default();
+        options.user_agent = NODE_AGENT.to_owned();
+        options.tls = tls.clone();
+        // The memory account does not cover unread data, and no stream waits for a client.
+        options.independent_streams = false;
+        options.sends_cancellations = true;
+        Self {
+            control_pool: Opaque::new(NodePool::new(options.clone())),
+            request_pool: Opaque::new(NodePool::new(options.clone())),
+            stream_pool: Opaque::new(NodePool::new(options)),
+            view,
+            own,
+            tls: Opaque::new(tls.clone()),
+            address_book: Arc::new(address_book),
+        }
+    }
+
+    /// Fails the calls in flight, and waits for the tasks of all connections.
+    pub async fn close(&self) {
+        for pool in [&self.control_pool, &self.request_pool, &self.stream_pool] {
+            pool.close().await;
+        }
     }
 
     /// Returns the IP addresses of the members that advertise a DNS name.
@@ -218,21 +239,39 @@ impl Peers {
         call_on(self.channel(&self.address(node)?, within).await?, message, within).await
     }
 
-    /// Returns a pooled connection to an address.
+    /// Returns the connection for this node's own calls to an address.
     pub async fn channel(&self, address: &str, within: Duration) -> Result<Channel, ServiceError> {
-        let unreachable = |error: ConnectionError| not_ready(error.to_string(), Duration::from_millis(200));
         let address = if address == self.own.advertised { &self.own.local } else { address };
-        self.connection(address).fresh_channel(Instant::now() + within).await.map_err(unreachable)
+        self.connection(&self.control_pool, address).fresh_channel(Instant::now() + within).await.map_err(unreachable)
     }
 
-    /// Returns the pool's connection to another member's advertised address.
+    /// Returns the connection for forwarded key-value requests to another member's advertised address.
     #[must_use]
-    pub fn connection(&self, advertised: &str) -> NodeConnection {
+    pub fn request_connection(&self, advertised: &str) -> NodeConnection {
+        self.connection(&self.request_pool, advertised)
+    }
+
+    /// Returns the connection for relayed watches and Redis commands. It is apart from [`Self::request_connection`], whose
+    /// window fills while the other node is at its limit of requests.
+    pub async fn stream_channel(
+        &self,
+        advertised: &str,
+        within: Duration,
+    ) -> Result<(Channel, ConnectionId), ServiceError> {
+        let connection = self.connection(&self.stream_pool, advertised);
+        connection.identified_channel(Instant::now() + within).await.map_err(unreachable)
+    }
+
+    fn connection(&self, pool: &NodePool, advertised: &str) -> NodeConnection {
         match self.address_book.verified(advertised) {
-            Some((address, _)) => self.pool.get(&address.to_string()),
-            None => self.pool.get(advertised),
+            Some((address, _)) => pool.get(&address.to_string()),
+            None => pool.get(advertised),
         }
     }
+}
+
+fn unreachable(error: ConnectionError) -> ServiceError {
+    not_ready(error.to_string(), Duration::from_millis(200))
 }
 
 fn check_responder(node: NodeId, responder: u64) -> Result<(), ServiceError> {

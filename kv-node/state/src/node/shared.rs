@@ -8,7 +8,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use kv_client::connection::NodePool;
 use kv_node_base::config::{Config, live};
 use kv_node_base::data_path::DataPath;
 use kv_node_base::identity::Identity;
@@ -90,8 +89,6 @@ pub struct NodeShared {
     pub locator: Arc<LeaderLocator>,
     /// The replicas of this node.
     pub host: Arc<Host>,
-    /// Connections to other nodes.
-    pub pool: Opaque<NodePool>,
     /// Admission control for requests.
     pub admission: Arc<Admission>,
     /// The number of open gRPC and Redis connections.

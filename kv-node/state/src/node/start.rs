@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::future::BoxFuture;
-use kv_client::connection::{ConnectionOptions, NodePool};
 use kv_memory::Account;
 use kv_node_base::config::{Config, live};
 use kv_node_base::data_path::DataPath;
@@ -35,7 +34,6 @@ use kv_raft::data_engine::{DataEngine, DataOptions, multi_get};
 use kv_raft::failpoint;
 use kv_raft::log_store::{LogEngine, LogMetrics, LogOptions};
 use kv_raft::metrics::RaftMetrics;
-use kv_raft::opaque::Opaque;
 use kv_raft::replica::{ContextParts, RaftContext};
 use kv_raft::storage::Storage;
 use kv_raft::timing::Timing;
@@ -65,7 +63,6 @@ use crate::cluster::membership::addresses;
 use crate::cluster::membership::bootstrap::{self, FIRST_NODE};
 use crate::cluster::membership::members::Members;
 use crate::cluster::peers::Peers;
-use crate::connections::limits::NODE_AGENT;
 use crate::connections::port::Port;
 use crate::disk_reads::DiskReads;
 use crate::observe::activity::Activity;
@@ -142,14 +139,8 @@ impl Node {
         check_catalog(&directory, &identity, &current)?;
         keyring.follow_mode(&current.load());
         check_engines(&directory, &identity, &current)?;
-        let mut options = ConnectionOptions::default();
-        options.user_agent = NODE_AGENT.to_owned();
-        options.tls = keyring.connector().clone();
-        // The memory account does not cover unread data. Instead, the node closes a relayed watch whose client stalls.
-        options.independent_streams = false;
-        let pool = NodePool::new(options);
         let address_book = AddressBook::open(&directory.addresses_file());
-        let peers = Peers::new(pool.clone(), Arc::clone(current.view()), &config, keyring.connector(), address_book);
+        let peers = Peers::new(Arc::clone(current.view()), &config, keyring.connector(), address_book);
         let entry = JoinContext {
             config: &config,
             keyring: &keyring,
@@ -243,7 +234,6 @@ impl Node {
             current,
             leaders,
             host,
-            pool: Opaque::new(pool),
             admission,
             connections,
             connection_limiter: std::sync::OnceLock::new(),

@@ -142,6 +142,7 @@ async fn watch_keys(call: Arc<Call>, input: Watch) -> RestResult<Events> {
         keys_only,
         previous,
         slots: None,
+        credit_bytes: 0,
     };
     let (messages, mut positions) = begin(&call, start.clone(), call.deadline).await?;
     let start = pb::StartWatch { after: Vec::new(), after_timestamp: 0, ..start };
@@ -294,7 +295,7 @@ impl Events {
                         self.restart_with_memory().await?;
                     }
                 }
-                Some(WatchMessage::Started(_) | WatchMessage::Ended(_)) => {}
+                Some(WatchMessage::Started(_) | WatchMessage::Ended(_) | WatchMessage::Blocked(_)) => {}
                 None => break,
             }
         }

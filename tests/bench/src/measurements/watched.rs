@@ -273,7 +273,7 @@ async fn open_kv(address: &str, watches: Vec<WatchScope>) -> Result<EventStream>
     while waiting > 0 {
         match answers.message().await?.and_then(|answer| answer.response).context("the stream ended")? {
             Response::Started(_) => waiting -= 1,
-            Response::Changes(_) => {}
+            Response::Changes(_) | Response::Blocked(_) => {}
             Response::Ended(failure) => anyhow::bail!("{}", failure.message),
         }
     }

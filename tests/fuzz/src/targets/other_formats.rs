@@ -231,7 +231,13 @@ fn element_counter_seeds() -> Seeds {
     let put = write_operation::Operation::Put(pb::PutOperation { key: "k".into(), ..Default::default() });
     let operations = vec![pb::WriteOperation { operation: Some(put) }; 2];
     let batch = pipeline_call::Request::BatchWrite(pb::BatchWriteRequest { operations, ..Default::default() });
-    vec![pb::PipelineRequest { calls: vec![pb::PipelineCall { id: 300, request: Some(batch) }; 2] }.encode_to_vec()]
+    vec![
+        pb::PipelineRequest {
+            calls: vec![pb::PipelineCall { id: 300, request: Some(batch) }; 2],
+            ..Default::default()
+        }
+        .encode_to_vec(),
+    ]
 }
 
 /// The fields are `mountinfo`, the process's `cgroup` file, and the content of the files with limits. All limits come

@@ -92,7 +92,7 @@ impl SlowWatcher {
                     self.ended(failure);
                     return Ok(());
                 }
-                None => {}
+                Some(Response::Blocked(_)) | None => {}
             }
             if awake.elapsed() > READ_TIME && !self.is_finishing.load(Ordering::Relaxed) {
                 sleep(SLEEP_TIME).await;

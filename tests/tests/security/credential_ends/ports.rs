@@ -170,7 +170,7 @@ impl Session {
             Self::Grpc(service) => drop(service.get(authorized(credential, get)?).await?),
             Self::Pipeline(calls, replies) => {
                 let call = PipelineCall { id: 1, request: Some(pipeline_call::Request::Get(get)) };
-                calls.try_send(PipelineRequest { calls: vec![call] })?;
+                calls.try_send(PipelineRequest { calls: vec![call], ..Default::default() })?;
                 let reply = loop {
                     if let Some(reply) = replies.message().await?.context("the stream has ended")?.replies.pop() {
                         break reply.response;

@@ -124,7 +124,7 @@ class Session(_message.Message):
     def __init__(self, client_id: _Optional[bytes] = ..., sequence: _Optional[int] = ..., lowest_unfinished: _Optional[int] = ...) -> None: ...
 
 class RequestHeader(_message.Message):
-    __slots__ = ("cluster_id", "keyspace", "shard_id", "epoch", "timeout_ms", "wrong_node", "session", "hops", "began", "reserve", "seen_timestamp", "link", "trace", "lease_caller", "maintenance", "uses_disk_reserve", "ingest", "keyspace_identity")
+    __slots__ = ("cluster_id", "keyspace", "shard_id", "epoch", "timeout_ms", "wrong_node", "session", "hops", "began", "reserve", "seen_timestamp", "link", "trace", "lease_caller", "maintenance", "uses_disk_reserve", "ingest", "keyspace_identity", "response_bytes_max")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -143,6 +143,7 @@ class RequestHeader(_message.Message):
     USES_DISK_RESERVE_FIELD_NUMBER: _ClassVar[int]
     INGEST_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     keyspace: str
     shard_id: int
@@ -161,7 +162,8 @@ class RequestHeader(_message.Message):
     uses_disk_reserve: bool
     ingest: bool
     keyspace_identity: KeyspaceIdentity
-    def __init__(self, cluster_id: _Optional[str] = ..., keyspace: _Optional[str] = ..., shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., wrong_node: _Optional[_Union[WrongNode, str]] = ..., session: _Optional[_Union[Session, _Mapping]] = ..., hops: _Optional[int] = ..., began: _Optional[int] = ..., reserve: _Optional[int] = ..., seen_timestamp: _Optional[int] = ..., link: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., lease_caller: _Optional[_Union[LeaseCaller, _Mapping]] = ..., maintenance: _Optional[bool] = ..., uses_disk_reserve: _Optional[bool] = ..., ingest: _Optional[bool] = ..., keyspace_identity: _Optional[_Union[KeyspaceIdentity, _Mapping]] = ...) -> None: ...
+    response_bytes_max: int
+    def __init__(self, cluster_id: _Optional[str] = ..., keyspace: _Optional[str] = ..., shard_id: _Optional[int] = ..., epoch: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., wrong_node: _Optional[_Union[WrongNode, str]] = ..., session: _Optional[_Union[Session, _Mapping]] = ..., hops: _Optional[int] = ..., began: _Optional[int] = ..., reserve: _Optional[int] = ..., seen_timestamp: _Optional[int] = ..., link: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., lease_caller: _Optional[_Union[LeaseCaller, _Mapping]] = ..., maintenance: _Optional[bool] = ..., uses_disk_reserve: _Optional[bool] = ..., ingest: _Optional[bool] = ..., keyspace_identity: _Optional[_Union[KeyspaceIdentity, _Mapping]] = ..., response_bytes_max: _Optional[int] = ...) -> None: ...
 
 class KeyspaceIdentity(_message.Message):
     __slots__ = ("id", "generation")
@@ -770,17 +772,19 @@ class ScanStreamResponse(_message.Message):
     def __init__(self, page: _Optional[_Union[ScanResponse, _Mapping]] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
-    __slots__ = ("watch_id", "start", "stop")
+    __slots__ = ("watch_id", "start", "stop", "credit")
     WATCH_ID_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_FIELD_NUMBER: _ClassVar[int]
     watch_id: int
     start: StartWatch
     stop: StopWatch
-    def __init__(self, watch_id: _Optional[int] = ..., start: _Optional[_Union[StartWatch, _Mapping]] = ..., stop: _Optional[_Union[StopWatch, _Mapping]] = ...) -> None: ...
+    credit: WatchCredit
+    def __init__(self, watch_id: _Optional[int] = ..., start: _Optional[_Union[StartWatch, _Mapping]] = ..., stop: _Optional[_Union[StopWatch, _Mapping]] = ..., credit: _Optional[_Union[WatchCredit, _Mapping]] = ...) -> None: ...
 
 class StartWatch(_message.Message):
-    __slots__ = ("header", "key", "prefix", "range", "after", "keys_only", "slots", "previous", "without_puts", "without_deletes", "after_timestamp")
+    __slots__ = ("header", "key", "prefix", "range", "after", "keys_only", "slots", "previous", "without_puts", "without_deletes", "after_timestamp", "credit_bytes")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
@@ -792,6 +796,7 @@ class StartWatch(_message.Message):
     WITHOUT_PUTS_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_DELETES_FIELD_NUMBER: _ClassVar[int]
     AFTER_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_BYTES_FIELD_NUMBER: _ClassVar[int]
     header: RequestHeader
     key: bytes
     prefix: bytes
@@ -803,7 +808,8 @@ class StartWatch(_message.Message):
     without_puts: bool
     without_deletes: bool
     after_timestamp: int
-    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., range: _Optional[_Union[UserRange, _Mapping]] = ..., after: _Optional[_Iterable[_Union[WatchPosition, _Mapping]]] = ..., keys_only: _Optional[bool] = ..., slots: _Optional[_Union[SlotRange, _Mapping]] = ..., previous: _Optional[bool] = ..., without_puts: _Optional[bool] = ..., without_deletes: _Optional[bool] = ..., after_timestamp: _Optional[int] = ...) -> None: ...
+    credit_bytes: int
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., range: _Optional[_Union[UserRange, _Mapping]] = ..., after: _Optional[_Iterable[_Union[WatchPosition, _Mapping]]] = ..., keys_only: _Optional[bool] = ..., slots: _Optional[_Union[SlotRange, _Mapping]] = ..., previous: _Optional[bool] = ..., without_puts: _Optional[bool] = ..., without_deletes: _Optional[bool] = ..., after_timestamp: _Optional[int] = ..., credit_bytes: _Optional[int] = ...) -> None: ...
 
 class SlotRange(_message.Message):
     __slots__ = ("first", "last")
@@ -825,6 +831,20 @@ class StopWatch(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class WatchCredit(_message.Message):
+    __slots__ = ("returned_bytes", "reserved_bytes")
+    RETURNED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    RESERVED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    returned_bytes: int
+    reserved_bytes: int
+    def __init__(self, returned_bytes: _Optional[int] = ..., reserved_bytes: _Optional[int] = ...) -> None: ...
+
+class WatchBlocked(_message.Message):
+    __slots__ = ("bytes",)
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    bytes: int
+    def __init__(self, bytes: _Optional[int] = ...) -> None: ...
+
 class WatchPosition(_message.Message):
     __slots__ = ("start", "end", "place")
     START_FIELD_NUMBER: _ClassVar[int]
@@ -836,16 +856,18 @@ class WatchPosition(_message.Message):
     def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., place: _Optional[int] = ...) -> None: ...
 
 class WatchResponse(_message.Message):
-    __slots__ = ("watch_id", "started", "changes", "ended")
+    __slots__ = ("watch_id", "started", "changes", "ended", "blocked")
     WATCH_ID_FIELD_NUMBER: _ClassVar[int]
     STARTED_FIELD_NUMBER: _ClassVar[int]
     CHANGES_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_FIELD_NUMBER: _ClassVar[int]
     watch_id: int
     started: WatchStarted
     changes: WatchChanges
     ended: Failure
-    def __init__(self, watch_id: _Optional[int] = ..., started: _Optional[_Union[WatchStarted, _Mapping]] = ..., changes: _Optional[_Union[WatchChanges, _Mapping]] = ..., ended: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
+    blocked: WatchBlocked
+    def __init__(self, watch_id: _Optional[int] = ..., started: _Optional[_Union[WatchStarted, _Mapping]] = ..., changes: _Optional[_Union[WatchChanges, _Mapping]] = ..., ended: _Optional[_Union[Failure, _Mapping]] = ..., blocked: _Optional[_Union[WatchBlocked, _Mapping]] = ...) -> None: ...
 
 class WatchStarted(_message.Message):
     __slots__ = ("positions", "after_timestamp")
@@ -916,7 +938,7 @@ class PipelineCall(_message.Message):
     def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., participate: _Optional[_Union[ParticipateRequest, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotRequest, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnRequest, _Mapping]] = ..., transact: _Optional[_Union[TransactRequest, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeRequest, _Mapping]] = ..., increment: _Optional[_Union[IncrementRequest, _Mapping]] = ..., etcd: _Optional[_Union[EtcdRequest, _Mapping]] = ..., release_snapshot: _Optional[_Union[ReleaseSnapshotRequest, _Mapping]] = ...) -> None: ...
 
 class PipelineReply(_message.Message):
-    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "failure", "participate", "take_snapshot", "take_turn", "transact", "delete_range", "increment", "etcd", "release_snapshot")
+    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "failure", "participate", "take_snapshot", "take_turn", "transact", "delete_range", "increment", "etcd", "release_snapshot", "oversized")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -934,6 +956,7 @@ class PipelineReply(_message.Message):
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
     ETCD_FIELD_NUMBER: _ClassVar[int]
     RELEASE_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
+    OVERSIZED_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetResponse
     put: PutResponse
@@ -951,13 +974,22 @@ class PipelineReply(_message.Message):
     increment: IncrementResponse
     etcd: EtcdResponse
     release_snapshot: ReleaseSnapshotResponse
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., participate: _Optional[_Union[ParticipateResponse, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotResponse, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnResponse, _Mapping]] = ..., transact: _Optional[_Union[TransactResponse, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ..., etcd: _Optional[_Union[EtcdResponse, _Mapping]] = ..., release_snapshot: _Optional[_Union[ReleaseSnapshotResponse, _Mapping]] = ...) -> None: ...
+    oversized: OversizedResponse
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., participate: _Optional[_Union[ParticipateResponse, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotResponse, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnResponse, _Mapping]] = ..., transact: _Optional[_Union[TransactResponse, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ..., etcd: _Optional[_Union[EtcdResponse, _Mapping]] = ..., release_snapshot: _Optional[_Union[ReleaseSnapshotResponse, _Mapping]] = ..., oversized: _Optional[_Union[OversizedResponse, _Mapping]] = ...) -> None: ...
+
+class OversizedResponse(_message.Message):
+    __slots__ = ("bytes",)
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    bytes: int
+    def __init__(self, bytes: _Optional[int] = ...) -> None: ...
 
 class PipelineRequest(_message.Message):
-    __slots__ = ("calls",)
+    __slots__ = ("calls", "cancelled")
     CALLS_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_FIELD_NUMBER: _ClassVar[int]
     calls: _containers.RepeatedCompositeFieldContainer[PipelineCall]
-    def __init__(self, calls: _Optional[_Iterable[_Union[PipelineCall, _Mapping]]] = ...) -> None: ...
+    cancelled: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, calls: _Optional[_Iterable[_Union[PipelineCall, _Mapping]]] = ..., cancelled: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PipelineResponse(_message.Message):
     __slots__ = ("replies", "calls_max")

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::contention::redis_rounds::JobDeadline;
+use kv_node_base::refusals::not_ready;
 use kv_node_catalog::ShardInfo;
 use kv_node_state::cluster::locator::LeaderSearch;
 use kv_node_state::cluster::peers::{STATUS_TIMEOUT, timed};
@@ -19,8 +19,9 @@ use kv_node_state::errors::{deadline, outcome_unknown};
 use kv_node_state::router::RoutePlan;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
-use kv_proto::pb::redis::v1::EvaluateRequest;
+use kv_proto::levels::PEER_STREAMS;
 use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
+use kv_proto::pb::redis::v1::{EvaluateCall, EvaluateRequest, EvaluateResponse};
 use kv_proto::pb::v1::RequestHeader;
 use kv_proto::slot::Slot;
 use kv_redis::node::ShardQueueId;
@@ -29,9 +30,12 @@ use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Submitter;
+use crate::contention::redis_rounds::JobDeadline;
+use crate::peer_streams::Interrupted;
 use crate::redis::database::{check_current, check_level};
 use crate::redis::execute::JobResponses;
 use crate::redis::large_messages::{self, LargeMessages};
+use crate::redis::peer_stream::{CHUNK_BYTES, ReplyInbox};
 use crate::redis::{LARGE_JOB_TIMEOUT, job_batch_expiry, unknown};
 
 /// The delay after a failure that no change of leader explains.
@@ -150,7 +154,6 @@ impl Submitter {
     ) -> JobResponses {
         check_level(self.shared())?;
         let left = until.saturating_duration_since(Instant::now());
-        let channel = self.shared().peers.channel(address, left.min(STATUS_TIMEOUT)).await?;
         let request = EvaluateRequest {
             database: queue_id.database,
             shard_id: queue_id.shard.to_wire(),
@@ -160,18 +163,54 @@ impl Submitter {
             is_repeat: job_batch.is_repeat,
             expires_ms: job_batch.expires.unwrap_or(0),
         };
-        let request = large_messages::request(request.encoded_len(), timed(request, left + LARGE_JOB_TIMEOUT));
-        let mut leader = RedisPeerServiceClient::new(LargeMessages(channel)).max_decoding_message_size(usize::MAX);
-        match timeout_at(until + LARGE_JOB_TIMEOUT, leader.evaluate(request)).await {
-            Ok(Ok(response)) => Ok(response.into_inner().answers.into_iter().map(JobResponse::from_pb).collect()),
-            // A broken connection shows up as many different gRPC statuses.
-            Ok(Err(status)) => {
-                let error = ServiceError::from_status(&status);
-                let is_broken = matches!(error, ServiceError::Foreign { .. });
-                Err(if is_broken { outcome_unknown(ShardId(queue_id.shard.to_wire())) } else { error })
+        let is_streamed = request.encoded_len() <= CHUNK_BYTES && self.shared().host.context().level() >= PEER_STREAMS;
+        let call = async {
+            if is_streamed {
+                self.call_on_stream(request, address, left).await
+            } else {
+                // Boxed to keep the future small for all other batches.
+                Box::pin(self.call_unary(request, address, left)).await
             }
-            Err(_) => Err(deadline("forward", Outcome::Unknown)),
-        }
+        };
+        let response = timeout_at(until + LARGE_JOB_TIMEOUT, call).await;
+        let response = response.map_err(|_| deadline("forward", Outcome::Unknown))??;
+        Ok(response.answers.into_iter().map(JobResponse::from_pb).collect())
+    }
+
+    async fn call_on_stream(
+        &self,
+        request: EvaluateRequest,
+        address: &str,
+        time_left: Duration,
+    ) -> Result<EvaluateResponse, ServiceError> {
+        let shard = ShardId(request.shard_id);
+        let call = |id| EvaluateCall { id, request: Some(request) };
+        let connect_timeout = time_left.min(STATUS_TIMEOUT);
+        let opened = self.streams.open(&self.shared().peers, address, connect_timeout, ReplyInbox::default(), call);
+        let encoded = match opened.await?.next().await {
+            Ok(reply) => reply?,
+            Err(Interrupted { refusal: Some(error), .. }) => return Err(error),
+            Err(Interrupted { was_sent: true, .. }) => return Err(outcome_unknown(shard)),
+            Err(Interrupted { .. }) => return Err(not_ready("its connection to the leader has closed", RETRY_BACKOFF)),
+        };
+        large_messages::convert(encoded.len(), || EvaluateResponse::decode(encoded)).map_err(|_| outcome_unknown(shard))
+    }
+
+    async fn call_unary(
+        &self,
+        request: EvaluateRequest,
+        address: &str,
+        time_left: Duration,
+    ) -> Result<EvaluateResponse, ServiceError> {
+        let shard = ShardId(request.shard_id);
+        let (channel, _) = self.shared().peers.stream_channel(address, time_left.min(STATUS_TIMEOUT)).await?;
+        let request = large_messages::request(request.encoded_len(), timed(request, time_left + LARGE_JOB_TIMEOUT));
+        let mut leader = RedisPeerServiceClient::new(LargeMessages(channel)).max_decoding_message_size(usize::MAX);
+        leader.evaluate(request).await.map(tonic::Response::into_inner).map_err(|status| {
+            // A broken connection shows up as many different gRPC statuses.
+            let error = ServiceError::from_status(&status);
+            if matches!(error, ServiceError::Foreign { .. }) { outcome_unknown(shard) } else { error }
+        })
     }
 
     /// Waits until `until` has passed and `node` is not a live leader. Sets `last_seen` to the last time at which it was one.

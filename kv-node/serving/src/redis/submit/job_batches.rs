@@ -103,6 +103,10 @@ impl Submitter {
         let mut left = Vec::new();
         let mut progress = Progress::default();
         loop {
+            let grouping = self.grouping(queue_id);
+            if let Some(grouping) = &grouping {
+                grouping.turn().await;
+            }
             // Yield, so that connections with commands ready join this batch instead of the next.
             tokio::task::yield_now().await;
             let mut jobs = 0;
@@ -112,6 +116,7 @@ impl Submitter {
                 jobs <= JOB_BATCH_JOBS_MAX && bytes <= JOB_BATCH_BYTES_MAX
             };
             let Some(taken) = self.jobs.next(queue_id, left, fits) else { return };
+            let _member = grouping.as_ref().map(|grouping| grouping.join(jobs, true));
             left = self.send(queue_id, taken, &mut progress).await;
         }
     }

@@ -18,7 +18,7 @@ fn get(id: u64) -> PipelineCall {
 }
 
 fn message(calls: impl IntoIterator<Item = PipelineCall>) -> Result<PipelineRequest, Status> {
-    Ok(PipelineRequest { calls: calls.into_iter().collect() })
+    Ok(PipelineRequest { calls: calls.into_iter().collect(), cancelled: Vec::new() })
 }
 
 fn metrics() -> EdgeMetrics {
@@ -36,6 +36,10 @@ where
     type Resources = H;
     type Proposed = Infallible;
     type RequestFuture = R;
+
+    fn is_cancellable(&self, _: &Request) -> bool {
+        true
+    }
 
     fn begin(&self, request: Box<Request>, _: usize) -> ControlFlow<Served<H>, PendingCall<Infallible, R>> {
         ControlFlow::Continue(PendingCall::Runs((self.0)(*request)))
@@ -446,4 +450,40 @@ fn the_size_estimate_covers_the_largest_fields_of_a_get_and_a_put() {
         let reply = PipelineReply { id: max, response: Some(response) };
         assert!(reply.encoded_len() <= encoded_bytes_max(&reply));
     }
+}
+
+#[tokio::test]
+async fn a_cancellation_drops_a_running_call_and_an_unsent_reply_and_both_are_answered() {
+    let resources = Rc::new(());
+    // The call with id 2 never completes.
+    let serve = Each(|request| {
+        let held = Rc::clone(&resources);
+        async move {
+            if Some(request) == get(2).request {
+                std::future::pending::<()>().await;
+            }
+            Ok((Response::Get(GetResponse::default()), held))
+        }
+    });
+    let (outbound, mut sent) = mpsc::channel(1);
+    let (requests, inbound) = mpsc::channel(1);
+    let metrics = metrics();
+    let inbound = tokio_stream::wrappers::ReceiverStream::new(inbound);
+    let mut run = std::pin::pin!(run(inbound, outbound, serve, LIMITS, &metrics, CancellationToken::new()));
+    // The first reply fills the queue to the transport.
+    for request in [message([get(1)]), message([get(2), get(3), get(4)])] {
+        requests.try_send(request).unwrap();
+        goes_on(run.as_mut()).await;
+    }
+    assert_eq!(Rc::strong_count(&resources), 5);
+    requests.try_send(Ok(PipelineRequest { calls: Vec::new(), cancelled: vec![3, 2, 1, 99] })).unwrap();
+    goes_on(run.as_mut()).await;
+    assert_eq!(Rc::strong_count(&resources), 3, "only the calls 1 and 4 keep their resources");
+    let mut failed = BTreeMap::new();
+    for _ in 0..2 {
+        let replies = sent.try_recv().unwrap().0.unwrap().replies;
+        failed.extend(replies.iter().map(|reply| (reply.id, matches!(reply.response, Some(Response::Failure(_))))));
+        goes_on(run.as_mut()).await;
+    }
+    assert_eq!(Vec::from_iter(failed), [(1, false), (2, true), (3, true), (4, false)]);
 }

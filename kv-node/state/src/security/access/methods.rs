@@ -166,7 +166,7 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
         ],
     ),
     ("kv.redis.v1.RedisService", &[("Execute", Authenticated)]),
-    ("kv.redis.v1.RedisPeerService", &[("Evaluate", Node), ("Relay", Node)]),
+    ("kv.redis.v1.RedisPeerService", &[("Evaluate", Node), ("EvaluateStream", Node), ("Relay", Node)]),
     ("kv.raft.v1.TransportService", &[("Exchange", Node), ("SendSnapshot", Node)]),
     ("grpc.health.v1.Health", &[("Check", Public), ("Watch", Public)]),
     ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", Public)]),

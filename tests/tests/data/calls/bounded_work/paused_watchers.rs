@@ -75,6 +75,7 @@ impl<'a> PausedStream<'a> {
             match next(&mut responses).await? {
                 (id, Response::Started(start)) => _ = started.insert(id, start.positions),
                 (_, Response::Changes(_)) => {}
+                (_, Response::Blocked(_)) => bail!("a client was asked for credit"),
                 (_, Response::Ended(failure)) => bail!("a watch did not start: {failure:?}"),
             }
         }
@@ -163,6 +164,7 @@ async fn watches_beyond_the_memory_of_a_client_are_refused_and_others_still_star
         match next(&mut responses).await?.1 {
             Response::Changes(_) => continue,
             Response::Started(_) => {}
+            Response::Blocked(_) => bail!("a client was asked for credit"),
             Response::Ended(failure) => {
                 let error = ServiceError::from_failure(failure);
                 ensure!(error.is_node_overload() && error.to_string().contains("memory_budget"), "{error}");

@@ -56,6 +56,7 @@ export interface RequestHeader {
   maintenance: boolean;
   usesDiskReserve: boolean;
   ingest: boolean;
+  responseBytesMax: number;
 }
 
 export interface TraceContext {
@@ -359,6 +360,7 @@ export interface StartWatch {
   withoutPuts: boolean;
   withoutDeletes: boolean;
   afterTimestamp: bigint;
+  creditBytes: number;
 }
 
 export interface SlotRange {
@@ -448,6 +450,7 @@ export interface PipelineReply {
 
 export interface PipelineRequest {
   calls: PipelineCall[];
+  cancelled: bigint[];
 }
 
 export interface PipelineResponse {
@@ -608,6 +611,7 @@ function createBaseRequestHeader(): RequestHeader {
     maintenance: false,
     usesDiskReserve: false,
     ingest: false,
+    responseBytesMax: 0,
   };
 }
 
@@ -678,6 +682,9 @@ export const RequestHeader: MessageFns<RequestHeader> = {
     }
     if (message.ingest !== false) {
       writer.uint32(136).bool(message.ingest);
+    }
+    if (message.responseBytesMax !== 0) {
+      writer.uint32(152).uint32(message.responseBytesMax);
     }
     return writer;
   },
@@ -821,6 +828,14 @@ export const RequestHeader: MessageFns<RequestHeader> = {
             }
 
             message.ingest = reader.bool();
+            continue;
+          }
+          case 19: {
+            if (tag !== 152) {
+              break;
+            }
+
+            message.responseBytesMax = reader.uint32();
             continue;
           }
         }
@@ -4264,6 +4279,7 @@ function createBaseStartWatch(): StartWatch {
     withoutPuts: false,
     withoutDeletes: false,
     afterTimestamp: 0n,
+    creditBytes: 0,
   };
 }
 
@@ -4306,6 +4322,9 @@ export const StartWatch: MessageFns<StartWatch> = {
         throw new globalThis.Error("value provided for field message.afterTimestamp of type uint64 too large");
       }
       writer.uint32(88).uint64(message.afterTimestamp);
+    }
+    if (message.creditBytes !== 0) {
+      writer.uint32(96).uint32(message.creditBytes);
     }
     return writer;
   },
@@ -4409,6 +4428,14 @@ export const StartWatch: MessageFns<StartWatch> = {
             }
 
             message.afterTimestamp = reader.uint64() as bigint;
+            continue;
+          }
+          case 12: {
+            if (tag !== 96) {
+              break;
+            }
+
+            message.creditBytes = reader.uint32();
             continue;
           }
         }
@@ -5358,13 +5385,23 @@ export const PipelineReply: MessageFns<PipelineReply> = {
 };
 
 function createBasePipelineRequest(): PipelineRequest {
-  return { calls: [] };
+  return { calls: [], cancelled: [] };
 }
 
 export const PipelineRequest: MessageFns<PipelineRequest> = {
   encode(message: PipelineRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     for (const v of message.calls) {
       PipelineCall.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.cancelled.length !== 0) {
+      writer.uint32(18).fork();
+      for (const v of message.cancelled) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field cancelled of type fixed64 is too large");
+        }
+        writer.fixed64(v);
+      }
+      writer.join();
     }
     return writer;
   },
@@ -5389,6 +5426,24 @@ export const PipelineRequest: MessageFns<PipelineRequest> = {
 
             message.calls.push(PipelineCall.decode(reader, reader.uint32()));
             continue;
+          }
+          case 2: {
+            if (tag === 17) {
+              message.cancelled.push(reader.fixed64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 18) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.cancelled.push(reader.fixed64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
           }
         }
         if ((tag & 7) === 4 || tag === 0) {

@@ -27,6 +27,9 @@ pub struct ConnectionOptions {
     /// Whether each unread stream, such as a watch, may buffer 2 MiB. If this is off, a connection buffers 5 MiB in
     /// all, and three unread streams block its other calls.
     pub independent_streams: bool,
+    /// Whether to inform the node of calls that were dropped after they were sent. Only forwarded calls are cancelled.
+    #[doc(hidden)] // Public for kv-node.
+    pub sends_cancellations: bool,
 }
 
 impl Default for ConnectionOptions {
@@ -40,6 +43,7 @@ impl Default for ConnectionOptions {
             credentials: Credentials::default(),
             compression: false,
             independent_streams: true,
+            sends_cancellations: false,
         }
     }
 }
