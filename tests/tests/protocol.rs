@@ -1,4 +1,4 @@
-//! Connections, input validation, compression and overload on the client ports.
+//! Connections, input validation, compression, overload and relaying on the client ports.
 
 mod advertised_addresses;
 mod bad_input;
@@ -7,5 +7,6 @@ mod extreme_numbers;
 mod generated_clients;
 mod open_files;
 mod overload;
+pub(crate) mod relays;
 mod request_compression;
 mod wire_compression;

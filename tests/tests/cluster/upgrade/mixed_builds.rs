@@ -4,6 +4,7 @@
 //! cluster stays at the feature level of its oldest release. Balancing is paused, so that leaders stay where a test puts them.
 
 mod mixes;
+mod relays;
 mod sick_nodes;
 
 use std::sync::Arc;
