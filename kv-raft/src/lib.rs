@@ -38,4 +38,4 @@ mod direct;
 mod failure;
 mod pins;
 
-pub use kv_env::{keys as encryption, release_free_memory};
+pub use kv_env::{keep_free_memory, keys as encryption, release_free_memory};

@@ -29,6 +29,7 @@ mod enter;
 mod restored;
 mod fitness;
 mod free_memory;
+mod connection_memory;
 mod peer_directory;
 mod redundancy;
 pub mod rewrites;

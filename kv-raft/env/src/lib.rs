@@ -17,7 +17,7 @@ mod manifest;
 mod cipher;
 pub mod keys;
 
-pub use self::allocator::release_free_memory;
+pub use self::allocator::{keep_free_memory, release_free_memory};
 pub use self::boundaries::FileBoundaries;
 pub use self::cipher::DAMAGED_HEADER;
 pub use self::environment::{Environment, FileReader, FileWriter};

@@ -249,6 +249,11 @@ impl DataEngine {
         self.0.store.set_level(level);
     }
 
+    /// Limits the row cache and the block cache to a percentage of their configured sizes. Blocking.
+    pub fn limit_caches(&self, percent: u8) {
+        self.store().limit_caches(percent);
+    }
+
     /// Returns the data directory.
     pub(crate) fn dir(&self) -> &Path {
         self.0.store.dir()

@@ -243,15 +243,20 @@ pub(super) fn urgent_threads(options: &DataOptions) -> u16 {
     options.background_threads.max(BACKGROUND_JOBS_MIN) + 1
 }
 
+/// Returns the capacity of the block cache.
+pub(super) fn block_cache_bytes(options: &DataOptions) -> usize {
+    options.cache_bytes - row_cache_bytes(options)
+}
+
 /// The column families with their options; one block cache serves all. `boundaries` apply to the `latest` table.
 pub(crate) fn tables(
     options: &DataOptions,
+    cache: &Cache,
     safepoints: &Arc<Safepoints>,
     boundaries: &FileBoundaries,
 ) -> Vec<ColumnFamilyDescriptor> {
-    let cache = Cache::new_lru_cache(options.cache_bytes - row_cache_bytes(options));
     let describe = |table: Table| {
-        let mut out = of_table(table, options, &cache, safepoints);
+        let mut out = of_table(table, options, cache, safepoints);
         if table == Table::Latest {
             kv_env::tables::partition_at(&mut out, boundaries);
         }

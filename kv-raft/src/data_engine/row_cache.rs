@@ -124,6 +124,11 @@ impl RowCache {
         Self { rows, hasher: RandomState::default(), counters: CacheCounters::default() }
     }
 
+    /// Changes the capacity, and evicts the rows that no longer fit.
+    pub(super) fn set_capacity(&self, bytes: usize) {
+        self.rows.set_capacity(bytes as u64);
+    }
+
     /// Returns the cached row for a key of the `latest` table.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Bytes> {
         let cached = self.rows.get(&self.hasher.hash_one(key))?;

@@ -16,7 +16,7 @@ use kv_env::{DAMAGED_HEADER, DAMAGED_RECORD, Environment};
 use kv_memory::Account;
 use parking_lot::Mutex;
 use rocksdb::{
-    ColumnFamily, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions,
+    Cache, ColumnFamily, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
 
 use super::absences::AbsenceTable;
@@ -51,6 +51,7 @@ pub(crate) struct Store {
     dir: PathBuf,
     options: DataOptions,
     failure: Failure,
+    blocks: Cache,
     rows: RowCache,
     absences: AbsenceTable,
     write_buffer: WriteBufferBudget,
@@ -104,7 +105,9 @@ impl Store {
         let manifest = manifest_name(&environment, dir).unwrap_or_default();
         options::start_threads(options).map_err(io)?;
         let ingestion = Ingestion::default();
-        let db = DB::open_cf_descriptors(&database, dir, options::tables(options, safepoints, &ingestion.load_ends))
+        let blocks = Cache::new_lru_cache(options::block_cache_bytes(options));
+        let tables = options::tables(options, &blocks, safepoints, &ingestion.load_ends);
+        let db = DB::open_cf_descriptors(&database, dir, tables)
             .map_err(|error| opening(dir, &error).in_manifest(&manifest))?;
         let rows = RowCache::new(options::row_cache_bytes(options));
         let write_buffer = WriteBufferBudget::new(options::replica_buffers_bytes(options));
@@ -117,6 +120,7 @@ impl Store {
             dir: dir.to_owned(),
             options: options.clone(),
             failure: Failure::default(),
+            blocks,
             rows,
             absences: AbsenceTable::default(),
             write_buffer,
@@ -262,6 +266,13 @@ impl Store {
     /// The database, for reading.
     pub(super) fn db(&self) -> &DB {
         &self.db
+    }
+
+    /// Limits both caches to a percentage of their configured sizes, and evicts the rest. Blocking.
+    pub(super) fn limit_caches(&self, percent: u8) {
+        let part = |bytes: usize| bytes.saturating_mul(percent.into()) / 100;
+        self.blocks.clone().set_capacity(part(options::block_cache_bytes(&self.options)));
+        self.rows.set_capacity(part(options::row_cache_bytes(&self.options)));
     }
 
     /// Returns the row cache.

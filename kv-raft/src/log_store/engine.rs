@@ -80,7 +80,10 @@ pub(super) struct Shared {
 #[derive(Debug)]
 pub(super) struct CacheBudget {
     bytes: AtomicUsize,
+    /// The configured size.
     budget: usize,
+    /// The size that applies now, which is at most `budget`.
+    limit: AtomicUsize,
 }
 
 impl CacheBudget {
@@ -97,7 +100,7 @@ impl CacheBudget {
     }
 
     pub(super) fn over_budget(&self) -> bool {
-        self.bytes() > self.budget
+        self.bytes() > self.limit.load(Ordering::Relaxed)
     }
 }
 
@@ -184,7 +187,7 @@ impl LogEngine {
             metrics: options.metrics,
             position: Arc::new(AtomicU64::new(disk.position())),
             sync_time: Arc::default(),
-            cached: CacheBudget { bytes: AtomicUsize::new(0), budget: cache_budget },
+            cached: CacheBudget { bytes: AtomicUsize::new(0), budget: cache_budget, limit: cache_budget.into() },
             shards: Mutex::new(shards.into_iter().map(log).collect()),
             files,
             failure: Failure::default(),
@@ -325,6 +328,12 @@ impl LogEngine {
     /// Also records fsync times in the metrics of request stages.
     pub(crate) fn share_metrics(&self, metrics: &Arc<RaftMetrics>) {
         self.0.shared.metrics.share(metrics);
+    }
+
+    /// Limits the cache of recent entries to a percentage of its configured size. The next write evicts the rest.
+    pub fn limit_cache(&self, percent: u8) {
+        let cached = &self.0.shared.cached;
+        cached.limit.store(cached.budget.saturating_mul(percent.into()) / 100, Ordering::Relaxed);
     }
 
     /// Returns the median duration of the last syncs, or the duration of a sync that hangs.

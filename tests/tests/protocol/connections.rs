@@ -1,13 +1,17 @@
 //! A node handles many well-behaved connections: idle ones hold no buffers, a burst waits in the listen backlog, and
-//! hundreds of clients can log in at once.
+//! hundreds of clients can log in at once. Those beyond their share of the budget borrow from the other shares.
 
 use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
 use futures::future::try_join_all;
-use kv_tests::clients::secured;
+use kv_proto::limits::VALUE_BYTES_MAX;
+use kv_proto::pb::v1::{GetRequest, PutRequest};
+use kv_tests::clients::{raw, secured};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::load::idle_clients::{ClientKind, create_user, expect_reply, raise_file_limit};
-use kv_tests::wait;
+use kv_tests::open_metrics::Exposition;
+use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -46,6 +50,54 @@ async fn idle_redis_connections_hold_no_buffers() -> Result<()> {
     .await?;
     let pings = clients.iter_mut().map(|client| expect_reply(client, "PING", "+PONG"));
     timeout(HANG_TIMEOUT, try_join_all(pings)).await??;
+    cluster.finish().await
+}
+
+#[tokio::test]
+async fn connections_beyond_their_share_borrow_from_the_budget_until_they_close() -> Result<()> {
+    // With the filled caches, they need more than the budget.
+    const CLIENTS: usize = 4000;
+    const LARGE_VALUES: usize = 32;
+
+    let (cluster, _) = start(Settings::default().line("memory_budget = \"128MiB\"")).await?;
+    let node = cluster.node(1);
+    let lent_bytes = async || {
+        let metrics = Exposition::parse(&http::get(&node.http_address(), "/metrics").await?.1)?;
+        metrics.value("kv_memory_account_bytes", &[("class", "connections")])
+    };
+    let mut kv = raw::kv(&node.address()).await?;
+    let value = Bytes::from(vec![7; VALUE_BYTES_MAX]);
+    let put = |key: usize| PutRequest {
+        header: raw::header(),
+        key: key.to_string().into(),
+        value: value.clone(),
+        expiry: None,
+    };
+    for key in 0..LARGE_VALUES {
+        kv.put(put(key)).await?;
+    }
+    ensure!(lent_bytes().await? == 0.0, "the node lends memory to one connection");
+
+    let mut clients = Vec::new();
+    for _ in 0..CLIENTS {
+        clients.push(timeout(HANG_TIMEOUT, ClientKind::GrpcUnary.open(&node.address())).await??);
+    }
+    wait::until("the node to lend memory", HANG_TIMEOUT, || async {
+        ensure!(lent_bytes().await? > 0.0, "{} MiB are resident", node.resident_bytes()? >> 20);
+        Ok(())
+    })
+    .await?;
+    kv.put(put(LARGE_VALUES)).await?;
+    let response = kv.get(GetRequest { header: raw::header(), key: "0".into(), read: None }).await?;
+    ensure!(response.into_inner().entry.is_some_and(|entry| entry.value == value), "the get returned another value");
+
+    drop(clients);
+    wait::until("the loan to end", HANG_TIMEOUT, || async {
+        let bytes = lent_bytes().await?;
+        ensure!(bytes == 0.0, "{bytes} bytes are lent");
+        Ok(())
+    })
+    .await?;
     cluster.finish().await
 }
 

@@ -27,6 +27,12 @@ impl Config {
         if self.connections_max == 0 { AUTOMATIC_LIMIT_MIN } else { self.connections_max }
     }
 
+    /// Returns the memory that this many connections may need beyond their share of the budget.
+    #[must_use]
+    pub fn connection_excess_bytes(&self, connections: u32) -> u64 {
+        (u64::from(connections) * CONNECTION_BYTES).saturating_sub(self.memory_budget() / BUDGET_DIVISOR)
+    }
+
     fn connections_wanted(&self) -> u32 {
         if self.connections_max != 0 {
             return self.connections_max;
@@ -47,6 +53,12 @@ mod tests {
         assert_eq!(config(24 << 30).connections_wanted(), 65_536);
         assert_eq!(config(u64::MAX).connection_limit(), OpenFiles::of_process().clients);
         assert_eq!(config(u64::MAX).connections_expected(), 8192);
+    }
+
+    #[test]
+    fn only_the_connections_beyond_an_eighth_of_the_budget_are_in_excess() {
+        let config = Config { memory_budget: 384 << 20, ..Config::default() };
+        assert_eq!([0, 1024, 1025].map(|count| config.connection_excess_bytes(count)), [0, 0, CONNECTION_BYTES]);
     }
 
     #[test]

@@ -3,7 +3,8 @@
 //! The allocator keeps freed pages for ten seconds, because reusing them saves page faults. During a bulk load they can
 //! amount to half of a small budget.
 //!
-//! Not here: dividing the budget (`config::memory`).
+//! Not here: dividing the budget (`config::memory`); making room for connections (`connection_memory`), which this
+//! job's thread drives.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
@@ -12,6 +13,7 @@ use std::time::Duration;
 use kv_raft::blocking::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
+use super::connection_memory::Lenders;
 use super::shared::NodeShared;
 use super::status::resident_bytes;
 
@@ -41,9 +43,8 @@ pub(super) async fn run(shared: Arc<NodeShared>, stop: CancellationToken) {
     if resident_bytes() == 0 {
         return;
     }
-    let budget = shared.config.memory_budget();
     let (running, stopped) = sync_channel(0);
-    let mut thread = spawn_blocking(move || watch(budget, &stopped));
+    let mut thread = spawn_blocking(move || watch(&shared, &stopped));
     match stop.run_until_cancelled(&mut thread).await {
         // Lets the supervisor restart the job.
         Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
@@ -55,7 +56,9 @@ pub(super) async fn run(shared: Arc<NodeShared>, stop: CancellationToken) {
     }
 }
 
-fn watch(budget: u64, stopped: &Receiver<()>) {
+fn watch(shared: &NodeShared, stopped: &Receiver<()>) {
+    let budget = shared.config.memory_budget();
+    let mut lenders = Lenders::new(shared);
     let mut resident = resident_bytes();
     let mut lowest = resident;
     while stopped.recv_timeout(poll_interval(budget, resident)) == Err(RecvTimeoutError::Timeout) {
@@ -66,6 +69,7 @@ fn watch(budget: u64, stopped: &Receiver<()>) {
             lowest = resident;
         }
         lowest = lowest.min(resident);
+        lenders.adjust(resident);
     }
 }
 

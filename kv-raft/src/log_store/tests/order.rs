@@ -254,6 +254,23 @@ async fn a_destroyed_log_leaves_nothing_and_its_handles_are_refused() {
 }
 
 #[tokio::test]
+async fn a_limited_cache_evicts_entries_at_the_next_write_and_grows_again_afterwards() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let mut log = store(&engine, 1);
+    let large = |range: std::ops::Range<u64>| range.map(|index| entry(1, index, 64 << 10)).collect::<Vec<_>>();
+    append(&mut log, large(0..64)).await;
+    engine.limit_cache(25);
+    append(&mut log, large(64..65)).await;
+    eventually("a quarter of the cache is left", || engine.shared().cached.bytes() <= (10 << 20) / 4);
+    assert_eq!(log.get_log_reader().await.try_get_log_entries(..).await.unwrap(), large(0..65));
+    engine.limit_cache(100);
+    append(&mut log, large(65..129)).await;
+    append(&mut log, large(129..130)).await;
+    assert!(engine.shared().cached.bytes() >= 4 << 20);
+}
+
+#[tokio::test]
 async fn recent_entries_come_from_memory_and_older_ones_from_disk() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());

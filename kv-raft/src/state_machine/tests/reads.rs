@@ -249,6 +249,25 @@ async fn batched_reads_use_and_fill_the_caches_and_count_once_each() {
     assert_eq!((hits, misses), (4, 1), "only the absent key misses again");
 }
 
+#[tokio::test]
+async fn limited_caches_evict_their_rows_and_blocks_and_fill_again_afterwards() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
+    apply(&mut machine, &[batch(1, Timestamp(1000), &[put(b"key", b"1")])]).await;
+    engine.flush().await.unwrap();
+    let view = engine.view(SHARD).unwrap();
+    let reads_disk = || {
+        let before = engine.cache_stats();
+        assert_eq!(view.get(b"key").unwrap().unwrap().value, "1");
+        engine.cache_stats().blocks.misses > before.blocks.misses
+    };
+    assert_eq!([reads_disk(), reads_disk()], [true, false]);
+    engine.limit_caches(0);
+    assert!(reads_disk());
+    engine.limit_caches(100);
+    assert_eq!([reads_disk(), reads_disk()], [true, false]);
+}
+
 /// Takes the keys `x4` and `x5` of each letter, and comes to `x3`.
 fn middle(key: &[u8], reverse: bool) -> ScanAction {
     let &[letter, digit] = key else { panic!("{}", key.escape_ascii()) };

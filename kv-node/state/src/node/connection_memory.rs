@@ -1,0 +1,136 @@
+//! Makes room in the memory budget for the connections beyond their share of it.
+//!
+//! A connection takes from 2 KiB to over 48 KiB, mostly inside hyper and h2, where no account can count it. So the node
+//! measures instead: while its resident memory exceeds the budget, the caches and the memory account lend the
+//! difference. If the whole loan is not enough, the allocator stops caching freed pages. That also shrinks new
+//! connections, because the unused parts of their buffers then lie on pages that are not resident.
+//!
+//! Invariants: the loan never exceeds what the connections may need beyond their share, so a node with few connections
+//! keeps its caches even during a large request; a node within its budget lends nothing more.
+//!
+//! Not here: the share of connections (`config::connections`); measuring the resident memory (`free_memory`).
+
+use kv_memory::{Charge, Class, Owner};
+
+use super::shared::NodeShared;
+
+/// The caches lend this much of their size. The rest keeps indexes, filters and the entries that followers need next.
+const CACHE_PERCENT_MAX: u64 = 75;
+
+/// The account lends 1/N of its size, which is at most half of the memory that its classes share.
+const ACCOUNT_DIVISOR: u64 = 8;
+
+/// The loan is repaid once the node is 1/N below its budget. The gap keeps the caches from oscillating.
+const REPAYMENT_DIVISOR: u64 = 8;
+
+/// What a node has given up for its connections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Loan {
+    bytes: u64,
+    /// The allocator returns freed pages at once, at the cost of page faults.
+    purges_eagerly: bool,
+}
+
+impl Loan {
+    /// Returns the loan after a measurement of the resident memory.
+    fn adjusted(self, resident: u64, budget: u64, bytes_max: u64) -> Self {
+        let shortage = resident.saturating_sub(budget);
+        let surplus = (budget - budget / REPAYMENT_DIVISOR).saturating_sub(resident);
+        let is_insufficient = shortage > 0 && self.bytes >= bytes_max;
+        Self {
+            bytes: (self.bytes + shortage).saturating_sub(surplus).min(bytes_max),
+            purges_eagerly: bytes_max > 0 && surplus == 0 && (self.purges_eagerly || is_insufficient),
+        }
+    }
+}
+
+/// The caches, the account and the allocator of a node. Dropping this repays their loan.
+pub(super) struct Lenders<'a> {
+    shared: &'a NodeShared,
+    loan: Loan,
+    /// The most that the caches and the account can lend together.
+    bytes_max: u64,
+    /// The part of `bytes_max` that is lent. Each lender gives this percentage of its own maximum.
+    percent: u64,
+    charge: Charge,
+}
+
+impl<'a> Lenders<'a> {
+    pub(super) fn new(shared: &'a NodeShared) -> Self {
+        let shares = shared.config.memory();
+        let cache_bytes = shares.data_cache.saturating_add(shares.log) / 100 * CACHE_PERCENT_MAX;
+        let bytes_max = cache_bytes.saturating_add(shares.account() / ACCOUNT_DIVISOR).max(1);
+        let charge = shared.admission.memory().charge(Class::Connections, Owner::default());
+        Self { shared, loan: Loan::default(), bytes_max, percent: 0, charge }
+    }
+
+    /// Lends or repays after a measurement of the resident memory. Blocking.
+    pub(super) fn adjust(&mut self, resident: u64) {
+        let config = &self.shared.config;
+        let connections = self.shared.connection_limiter.get().map_or(0, |limiter| limiter.clients());
+        let bytes_max = config.connection_excess_bytes(connections).min(self.bytes_max);
+        self.set(self.loan.adjusted(resident, config.memory_budget(), bytes_max));
+    }
+
+    fn set(&mut self, loan: Loan) {
+        if loan.purges_eagerly != self.loan.purges_eagerly {
+            kv_raft::keep_free_memory(!loan.purges_eagerly);
+        }
+        self.loan = loan;
+        let percent = loan.bytes.saturating_mul(100) / self.bytes_max;
+        if std::mem::replace(&mut self.percent, percent) == percent {
+            return;
+        }
+        let account_bytes = self.shared.config.memory().account() / ACCOUNT_DIVISOR / 100 * percent;
+        self.charge.set(usize::try_from(account_bytes).unwrap_or(usize::MAX));
+        let kept_percent = (100 - percent * CACHE_PERCENT_MAX / 100) as u8;
+        let engines = self.shared.host.context();
+        engines.log().limit_cache(kept_percent);
+        engines.data().limit_caches(kept_percent);
+    }
+}
+
+impl Drop for Lenders<'_> {
+    fn drop(&mut self) {
+        self.set(Loan::default());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BUDGET: u64 = 256;
+
+    /// Returns the loan after each pair of the resident memory and the largest loan.
+    fn loans<const N: usize>(measurements: [(u64, u64); N]) -> [(u64, bool); N] {
+        let mut loan = Loan::default();
+        measurements.map(|(resident, bytes_max)| {
+            loan = loan.adjusted(resident, BUDGET, bytes_max);
+            (loan.bytes, loan.purges_eagerly)
+        })
+    }
+
+    #[test]
+    fn nothing_is_lent_within_the_budget_or_for_few_connections() {
+        assert_eq!(loans([(BUDGET, 80), (1000, 0), (1000, 0)]), [(0, false); 3]);
+    }
+
+    #[test]
+    fn a_shortage_is_lent_and_is_repaid_only_well_below_the_budget() {
+        let lent = loans([266, 261, 250, 224, 220, 100].map(|resident| (resident, 80))).map(|(bytes, _)| bytes);
+        assert_eq!(lent, [10, 15, 15, 15, 11, 0]);
+    }
+
+    #[test]
+    fn freed_pages_are_returned_at_once_only_after_the_whole_loan_was_not_enough() {
+        assert_eq!(loans([(400, 80), (250, 80)]), [(80, false); 2]);
+        let insufficient = loans([(400, 80), (260, 80), (230, 80), (220, 80)]);
+        assert_eq!(insufficient, [(80, false), (80, true), (80, true), (76, false)]);
+    }
+
+    #[test]
+    fn the_loan_ends_when_the_connections_close() {
+        assert_eq!(loans([(400, 80), (400, 80), (400, 0)]), [(80, false), (80, true), (0, false)]);
+    }
+}
