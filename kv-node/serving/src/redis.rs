@@ -176,5 +176,8 @@ fn stopping() -> ServiceError {
 
 /// Wraps the last error of several attempts, one of which may have been applied.
 fn unknown(error: &ServiceError) -> ServiceError {
+    if matches!(error, ServiceError::DeadlineExceeded { outcome: Outcome::Unknown, .. }) {
+        return error.clone();
+    }
     ServiceError::DeadlineExceeded { stage: format!("propose ({error})"), outcome: Outcome::Unknown }
 }

@@ -1,11 +1,13 @@
 //! Both ends of the stream on which a node forwards its job batches to one peer (docs/adr/0133).
 //!
-//! Invariants: each batch is evaluated on its own and answered when it completes, so a slow shard delays no other; the
-//! chunks of different replies alternate; the end of the stream cancels all its batches.
+//! Invariants: each batch is evaluated on its own and answered when it completes, so a slow shard delays no other
+//! beyond [`HOLD_MAX`]; the chunks of different replies alternate; the end of the stream cancels all its batches.
 //!
 //! Not here: retries (`submit::deliver`); the evaluation (`service`, `execute`).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -15,6 +17,7 @@ use kv_node_base::panics;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
 use kv_proto::pb::redis::v1::{EvaluateCall, EvaluateChunk, EvaluateRequest};
+use kv_raft::grouping::Grouping;
 use kv_raft::panics::{Scope, contain_future};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -25,6 +28,10 @@ use crate::peer_streams::{Arrival, Inbox, Requests};
 
 /// The largest request on the stream, and the size of a reply's chunks. The stream's buffers keep this size.
 pub(super) const CHUNK_BYTES: usize = 64 << 10;
+
+/// The longest time for which batches or their replies wait for others of their group. Only saturated nodes come near it,
+/// because a group also ends after twice the time of its fastest batch.
+pub(super) const HOLD_MAX: Duration = Duration::from_millis(100);
 
 /// Capacity of the queue to the transport.
 pub(super) const CHUNKS_UNSENT: usize = 16;
@@ -55,7 +62,7 @@ impl Inbox for ReplyInbox {
     }
 
     fn cancellation(id: u64) -> EvaluateCall {
-        EvaluateCall { id, request: None }
+        EvaluateCall { id, ..EvaluateCall::default() }
     }
 
     fn push(&mut self, chunk: EvaluateChunk, _is_awaited: bool) -> Arrival {
@@ -84,6 +91,7 @@ pub(super) async fn serve(
     // A task for each batch lets the batches of one peer use several CPUs. The sender's memory bounds their number.
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::new();
+    let grouping = Arc::new(Grouping::new(HOLD_MAX, Duration::ZERO));
     loop {
         tokio::select! {
             biased;
@@ -93,18 +101,29 @@ pub(super) async fn serve(
                 }
             }
             call = calls.next() => match call {
-                Some(Ok(EvaluateCall { id, request: Some(request) })) => {
-                    running.insert(id, tasks.spawn(reply(id, evaluate(request), chunks.clone())));
+                Some(Ok(EvaluateCall { id, request: Some(request), is_grouped })) => {
+                    let evaluation = in_group(evaluate(request), is_grouped.then(|| Arc::clone(&grouping)));
+                    running.insert(id, tasks.spawn(reply(id, evaluation, chunks.clone())));
                 }
-                Some(Ok(EvaluateCall { id, request: None })) => running.remove(&id).iter().for_each(|task| task.abort()),
+                Some(Ok(EvaluateCall { id, request: None, .. })) => running.remove(&id).iter().for_each(|task| task.abort()),
                 Some(Err(_)) | None => return,
             },
         }
     }
 }
 
+/// Completes an evaluation together with the others of its group, so that their replies share a message.
+async fn in_group(evaluation: BoxFuture<'static, EncodedReply>, grouping: Option<Arc<Grouping>>) -> EncodedReply {
+    let Some(grouping) = grouping else { return evaluation.await };
+    let member = grouping.join(1, true);
+    let evaluated = evaluation.await;
+    drop(member);
+    grouping.turn().await;
+    evaluated
+}
+
 /// Sends the reply to a call, and returns the call's id.
-async fn reply(id: u64, evaluation: BoxFuture<'static, EncodedReply>, chunks: mpsc::Sender<EvaluateChunk>) -> u64 {
+async fn reply(id: u64, evaluation: impl Future<Output = EncodedReply>, chunks: mpsc::Sender<EvaluateChunk>) -> u64 {
     let evaluated = contain_future(Scope::Request, evaluation).await;
     let (mut encoded, _charge, mut failure) = match evaluated.unwrap_or_else(|panicked| Err(panics::error(panicked))) {
         Ok((encoded, charge)) => (encoded, Some(charge), None),
@@ -151,7 +170,21 @@ mod tests {
     }
 
     fn call(id: u64, shard_id: u64) -> EvaluateCall {
-        EvaluateCall { id, request: Some(EvaluateRequest { shard_id, ..EvaluateRequest::default() }) }
+        let request = Some(EvaluateRequest { shard_id, ..EvaluateRequest::default() });
+        EvaluateCall { id, request, is_grouped: false }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_batch_delays_the_replies_of_its_group_only_briefly() {
+        with_server(async |_, calls, mut chunks| {
+            let began = tokio::time::Instant::now();
+            for (id, bytes) in [(1, NEVER), (2, NEVER), (3, 5)] {
+                calls.send(EvaluateCall { is_grouped: true, ..call(id, bytes) }).await.unwrap();
+            }
+            assert_eq!(chunks.recv().await.map(|chunk| chunk.id), Some(3));
+            assert!(began.elapsed() <= HOLD_MAX);
+        })
+        .await;
     }
 
     #[tokio::test]

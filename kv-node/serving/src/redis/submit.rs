@@ -36,8 +36,8 @@ use crate::serve::Server;
 /// The state of an unfinished job in its connection and in its task.
 const JOB_STATE_BYTES: usize = 512;
 
-/// With this much in unfinished jobs, about 64 small ones, fewer messages save more time than a wait costs.
-const BUSY_BYTES_MIN: usize = 48 << 10;
+/// With this much in unfinished jobs, about 32 small ones, fewer messages save more time than a wait costs.
+const BUSY_BYTES_MIN: usize = 24 << 10;
 
 /// Sends the jobs of this node's clients to the nodes that evaluate them.
 pub(super) struct Submitter {

@@ -2,8 +2,9 @@
 //!
 //! A connection takes from 2 KiB to over 48 KiB, mostly inside hyper and h2, where no account can count it. So the node
 //! measures instead: while its resident memory exceeds the budget, the caches and the memory account lend the
-//! difference. If the whole loan is not enough, the allocator stops caching freed pages. That also shrinks new
-//! connections, because the unused parts of their buffers then lie on pages that are not resident.
+//! difference. If the whole loan is not enough, or the connections are far beyond their share, the allocator stops
+//! caching freed pages. That also shrinks new connections, because the unused parts of their buffers then lie on pages that
+//! are not resident.
 //!
 //! Invariants: the loan never exceeds what the connections may need beyond their share, so a node with few connections
 //! keeps its caches even during a large request; a node within its budget lends nothing more.
@@ -23,6 +24,9 @@ const ACCOUNT_DIVISOR: u64 = 8;
 /// The loan is repaid once the node is 1/N below its budget. The gap keeps the caches from oscillating.
 const REPAYMENT_DIVISOR: u64 = 8;
 
+/// Connections that may exceed their share by 1/N of the budget would use up the margin around the budget.
+const CROWD_DIVISOR: u64 = 4;
+
 /// What a node has given up for its connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Loan {
@@ -32,14 +36,18 @@ struct Loan {
 }
 
 impl Loan {
-    /// Returns the loan after a measurement of the resident memory.
-    fn adjusted(self, resident: u64, budget: u64, bytes_max: u64) -> Self {
+    /// Returns the loan after a measurement of the resident memory. `excess` is what the connections may need beyond their
+    /// share, and `lendable` what the lenders have.
+    fn adjusted(self, resident: u64, budget: u64, excess: u64, lendable: u64) -> Self {
+        let bytes_max = excess.min(lendable);
         let shortage = resident.saturating_sub(budget);
         let surplus = (budget - budget / REPAYMENT_DIVISOR).saturating_sub(resident);
         let is_insufficient = shortage > 0 && self.bytes >= bytes_max;
+        // A burst of connections outruns the loan, and their buffers stay on the pages that they were given.
+        let is_crowded = excess >= budget / CROWD_DIVISOR && resident > budget / 2;
         Self {
             bytes: (self.bytes + shortage).saturating_sub(surplus).min(bytes_max),
-            purges_eagerly: bytes_max > 0 && surplus == 0 && (self.purges_eagerly || is_insufficient),
+            purges_eagerly: is_crowded || (bytes_max > 0 && surplus == 0 && (self.purges_eagerly || is_insufficient)),
         }
     }
 }
@@ -68,8 +76,8 @@ impl<'a> Lenders<'a> {
     pub(super) fn adjust(&mut self, resident: u64) {
         let config = &self.shared.config;
         let connections = self.shared.connection_limiter.get().map_or(0, |limiter| limiter.clients());
-        let bytes_max = config.connection_excess_bytes(connections).min(self.bytes_max);
-        self.set(self.loan.adjusted(resident, config.memory_budget(), bytes_max));
+        let excess = config.connection_excess_bytes(connections);
+        self.set(self.loan.adjusted(resident, config.memory_budget(), excess, self.bytes_max));
     }
 
     fn set(&mut self, loan: Loan) {
@@ -102,35 +110,40 @@ mod tests {
 
     const BUDGET: u64 = 256;
 
-    /// Returns the loan after each pair of the resident memory and the largest loan.
+    /// Returns the loan after each pair of the resident memory and the connections' excess. The lenders have 40.
     fn loans<const N: usize>(measurements: [(u64, u64); N]) -> [(u64, bool); N] {
         let mut loan = Loan::default();
-        measurements.map(|(resident, bytes_max)| {
-            loan = loan.adjusted(resident, BUDGET, bytes_max);
+        measurements.map(|(resident, excess)| {
+            loan = loan.adjusted(resident, BUDGET, excess, 40);
             (loan.bytes, loan.purges_eagerly)
         })
     }
 
     #[test]
     fn nothing_is_lent_within_the_budget_or_for_few_connections() {
-        assert_eq!(loans([(BUDGET, 80), (1000, 0), (1000, 0)]), [(0, false); 3]);
+        assert_eq!(loans([(BUDGET, 40), (1000, 0), (1000, 0)]), [(0, false); 3]);
     }
 
     #[test]
     fn a_shortage_is_lent_and_is_repaid_only_well_below_the_budget() {
-        let lent = loans([266, 261, 250, 224, 220, 100].map(|resident| (resident, 80))).map(|(bytes, _)| bytes);
+        let lent = loans([266, 261, 250, 224, 220, 100].map(|resident| (resident, 40))).map(|(bytes, _)| bytes);
         assert_eq!(lent, [10, 15, 15, 15, 11, 0]);
     }
 
     #[test]
     fn freed_pages_are_returned_at_once_only_after_the_whole_loan_was_not_enough() {
-        assert_eq!(loans([(400, 80), (250, 80)]), [(80, false); 2]);
-        let insufficient = loans([(400, 80), (260, 80), (230, 80), (220, 80)]);
-        assert_eq!(insufficient, [(80, false), (80, true), (80, true), (76, false)]);
+        assert_eq!(loans([(400, 40), (250, 40)]), [(40, false); 2]);
+        let insufficient = loans([(400, 40), (260, 40), (230, 40), (220, 40)]);
+        assert_eq!(insufficient, [(40, false), (40, true), (40, true), (36, false)]);
+    }
+
+    #[test]
+    fn freed_pages_are_returned_at_once_before_a_crowd_of_connections_exceeds_the_budget() {
+        assert_eq!(loans([(128, 64), (129, 63), (129, 64), (129, 0)]).map(|loan| loan.1), [false, false, true, false]);
     }
 
     #[test]
     fn the_loan_ends_when_the_connections_close() {
-        assert_eq!(loans([(400, 80), (400, 80), (400, 0)]), [(80, false), (80, true), (0, false)]);
+        assert_eq!(loans([(400, 40), (400, 40), (400, 0)]), [(40, false), (40, true), (0, false)]);
     }
 }

@@ -52,7 +52,12 @@ pub(crate) async fn check_large_responses(relayed: &RelayCluster, prefix: &str) 
         let found = kv.batch_get(BatchGetRequest { header: header(FILES), keys, read: None }).await?.into_inner();
         ensure!(are_equal(&found.entries, &entries), "a batch get returned wrong entries");
 
-        let mut scan = ScanRequest { header: header(FILES), prefix: prefix.to_owned().into(), ..Default::default() };
+        let mut scan = ScanRequest {
+            header: header(FILES),
+            prefix: prefix.to_owned().into(),
+            page_size: 100,
+            ..Default::default()
+        };
         let mut scanned = Vec::new();
         while scanned.len() <= VALUES {
             let page = kv.scan(scan.clone()).await?.into_inner();

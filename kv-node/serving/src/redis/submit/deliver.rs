@@ -184,7 +184,7 @@ impl Submitter {
         time_left: Duration,
     ) -> Result<EvaluateResponse, ServiceError> {
         let shard = ShardId(request.shard_id);
-        let call = |id| EvaluateCall { id, request: Some(request) };
+        let call = |id| EvaluateCall { id, request: Some(request), is_grouped: self.is_busy() };
         let connect_timeout = time_left.min(STATUS_TIMEOUT);
         let opened = self.streams.open(&self.shared().peers, address, connect_timeout, ReplyInbox::default(), call);
         let encoded = match opened.await?.next().await {

@@ -16,8 +16,7 @@ use kv_proto::ids::NodeId;
 use kv_raft::grouping::Grouping;
 use parking_lot::Mutex;
 
-/// The longest time for which a peer's batches wait for those in flight.
-const HOLD_MAX: Duration = Duration::from_millis(20);
+use crate::redis::peer_stream::HOLD_MAX;
 
 /// The groups of batches that this node forwards.
 #[derive(Default)]
