@@ -350,6 +350,17 @@ mod tests {
     }
 
     #[test]
+    fn the_help_of_batch_and_txn_shows_a_line_of_the_file_before_the_options() {
+        for (command, example) in [("batch", "put KEY VALUE"), ("txn", "get KEY")] {
+            let help = Cli::typed().try_get_matches_from(["kvctl", command, "--help"]).unwrap_err().to_string();
+            let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
+            let (arguments, rest) = help.split_once("Global options:").unwrap();
+            let (_, syntax) = rest.split_once("Each line is one").unwrap();
+            assert!(arguments.contains(example) && syntax.contains(example), "{help}");
+        }
+    }
+
+    #[test]
     fn old_names_are_visible_aliases() {
         for (parent, new, old, arguments) in [
             ("kvctl", "api-key", "key", "list"),
