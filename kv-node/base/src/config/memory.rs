@@ -143,7 +143,14 @@ impl Memory {
 
 #[cfg(test)]
 mod tests {
+    use super::super::settings::SETTINGS;
     use super::*;
+
+    #[test]
+    fn the_help_of_the_budget_states_its_margin() {
+        let help = SETTINGS.iter().find(|setting| setting.key == "memory_budget").unwrap().help;
+        assert!(help.contains(&format!("{}% more", 100 / MARGIN_DIVISOR)), "{help}");
+    }
 
     #[test]
     fn flushes_grow_with_the_budget() {
