@@ -312,3 +312,18 @@ fn only_a_keyspace_without_a_tenant_gets_one_and_never_an_encrypted_one() {
     assert!(add_tenant(&records, "other", "shop").unwrap().is_empty(), "a repetition changes nothing");
     assert!(tenants::delete(&records, "shop").unwrap_err().to_string().contains("still has keyspaces: other"));
 }
+
+#[test]
+fn a_staging_keyspace_gets_no_tenant_of_its_own() {
+    let mut records = cluster();
+    let etcd = |name: &str| CreateKeyspaceRequest { name: name.into(), etcd: true, ..Default::default() };
+    apply(&mut records, |records| tenant(records, "shop", false));
+    apply(&mut records, |records| keyspace(records, &etcd("store")));
+    let store = records.keyspaces.values().find(|keyspace| keyspace.name == "store").unwrap();
+    let staging = CreateKeyspaceRequest { replaces_keyspace_id: store.keyspace_id, ..etcd("store-staging") };
+    apply(&mut records, |records| keyspace(records, &staging));
+
+    let refusal = add_tenant(&records, "store-staging", "shop").unwrap_err().to_string();
+    assert!(refusal.contains("will replace another keyspace"), "{refusal}");
+    assert!(!add_tenant(&records, "store", "shop").unwrap().is_empty());
+}
