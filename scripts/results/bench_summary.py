@@ -32,7 +32,7 @@ HEADLINE = [
     ),
 ]
 
-# The limits that compare kv with itself: a sentence for two figures, the first figure, and the system of the second.
+# The limits that quote figures: a sentence for two figures, the first figure, and the system of the second.
 LIMITS = [
     (
         "Contended transactions are slow: 64 clients on 8 shards commit {}, against {} for plain puts.",
@@ -43,6 +43,11 @@ LIMITS = [
         "More shards cost more CPU per request: puts reach {} on 256 shards, and {} on one.",
         Source("shards", "put-256", REQUESTS, "3 nodes, 256 shards"),
         "3 nodes, 1 shard",
+    ),
+    (
+        "A leader's hung disk pauses writes for {}, against {} in etcd.",
+        Source("sick-node", "hung disk", "pause of writes", "kv etcd"),
+        "etcd",
     ),
 ]
 
