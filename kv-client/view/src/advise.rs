@@ -4,12 +4,13 @@
 //!
 //! Not here: the thresholds (`rules`); the wording of one piece of advice (`wording`); the cluster's health (`doctor`).
 
+mod merges;
 mod wording;
 mod rules;
 
 use std::time::Duration;
 
-use kv_proto::pb::admin::v1::{GetQueryStatsResponse, QueryGroup, QueryKind};
+use kv_proto::pb::admin::v1::{GetBalanceResponse, GetQueryStatsResponse, QueryGroup, QueryKind};
 
 pub use self::rules::{Finding, Rule};
 use crate::document::document;
@@ -39,12 +40,12 @@ document! {
 
     /// One costly pattern of requests, with its evidence and remedies.
     AdviceView(finding: &Finding<'_>) where group = finding.group; {
-        /// wasteful-scan, large-value, conflicts, cross-shard-batch or hot-key.
+        /// wasteful-scan, large-value, conflicts, cross-shard-batch, hot-key or redis-shards.
         rule: String = finding.rule.name().to_owned(),
         keyspace: String = group.keyspace.clone(),
         what: String = wording::evidence(finding),
         remedies: Vec<String> = wording::remedies(finding).iter().map(ToString::to_string).collect(),
-        /// Each page of a scan counts. For hot-key, an estimate.
+        /// Each page of a scan counts. For hot-key and redis-shards, an estimate.
         requests: u64 = group.requests,
         /// The time since the last such request, rounded down to ten seconds.
         idle_seconds: u32 = group.idle_seconds,
@@ -63,6 +64,28 @@ document! {
         largest_bytes: u64 = only_for(QueryKind::LargeValue, group, group.cost_max),
         /// A hot key's share of its keyspace's requests, from 0 to 1.
         share: f64 = only_for(QueryKind::Key, group, finding.share()),
+    }
+}
+
+impl AdviceReport {
+    /// Builds the report with the advice on merges. `balance` is awaited only if a merge could be advised, and yields
+    /// `None` if the controller does not respond.
+    pub async fn with_merges(
+        stats: &GetQueryStatsResponse,
+        balance: impl Future<Output = Option<GetBalanceResponse>>,
+    ) -> Self {
+        let mut report = Self::of(stats);
+        if merges::candidates(stats).next().is_none() {
+            return report;
+        }
+        // A controller that has not polled the nodes yet lists none.
+        match balance.await.filter(|balance| !balance.nodes.is_empty()) {
+            Some(balance) => {
+                report.advice.extend(balance.merge_suggestions.iter().filter_map(|merge| merges::advice(stats, merge)));
+            }
+            None => report.gaps.push("the shards of Redis databases (no report from the controller)".to_owned()),
+        }
+        report
     }
 }
 

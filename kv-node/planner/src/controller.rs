@@ -19,6 +19,7 @@ mod repair;
 mod surplus;
 mod copies;
 mod resize;
+mod redis;
 mod starts;
 mod split_size;
 mod recovered;

@@ -1,6 +1,7 @@
 use bytes::Bytes;
-use kv_proto::pb::admin::v1::KeyspaceTraffic;
+use futures::FutureExt as _;
 use kv_proto::pb::admin::v1::QueryKind::{BulkBatch, Conflict, Key, LargeValue, RelatedBatch, Scan, Unspecified};
+use kv_proto::pb::admin::v1::{KeyspaceTraffic, MergeSuggestion, NodeLoad};
 
 use super::*;
 
@@ -49,6 +50,30 @@ fn each_rule_applies_from_its_threshold_on() {
         let stats = stats(groups);
         let rules: Vec<_> = AdviceReport::of(&stats).advice.into_iter().map(|advice| advice.rule).collect();
         assert_eq!(rules.join(" "), expected, "{:?}", stats.groups);
+    }
+}
+
+#[test]
+fn a_suggested_merge_is_advised_for_a_redis_database_in_use() {
+    let report = |requests, balance: Option<GetBalanceResponse>| {
+        let keyspaces = vec![KeyspaceTraffic { keyspace: "redis0".into(), requests, shards: 3, hashed: true }];
+        let stats = GetQueryStatsResponse { keyspaces, ..stats(vec![]) };
+        AdviceReport::with_merges(&stats, async { balance }).now_or_never().unwrap()
+    };
+    let balance = |keyspace: &str| {
+        let merge = MergeSuggestion { keyspace: keyspace.into(), first_shard_id: 5, shards: 3, bytes: 1 << 30 };
+        let nodes = vec![NodeLoad::default()];
+        Some(GetBalanceResponse { nodes, merge_suggestions: vec![merge], ..Default::default() })
+    };
+    let advice = report(10_000, balance("redis0")).advice.remove(0);
+    assert_eq!(advice.rule, "redis-shards");
+    assert!(advice.what.starts_with("about 10,000 requests went to 3 shards"), "{}", advice.what);
+    assert!(advice.remedies[0].starts_with("kvctl shard merge 5, 2 times"), "{:?}", advice.remedies);
+    for silent in [report(9999, balance("redis0")), report(10_000, balance("redis1")), report(9999, None)] {
+        assert!(silent.advice.is_empty() && silent.gaps.is_empty(), "{silent:?}");
+    }
+    for unknown in [None, Some(GetBalanceResponse::default())] {
+        assert_eq!(report(10_000, unknown).gaps, ["the shards of Redis databases (no report from the controller)"]);
     }
 }
 

@@ -158,8 +158,8 @@ settings! {
         "Create the default keyspace once this many nodes have joined; 0: the number of addresses in join, at least \
          one";
     default_shards: u32 = 0, plain "NUMBER", OnRestart,
-        "Initial shard count of `default` and of hash keyspaces created without one; 0: one per 8 cores of the \
-         bootstrap nodes, or per 4 of their worker threads if that number is set";
+        "Initial shard count of `default` and of hash keyspaces created without one, except Redis databases; 0: one \
+         per 8 cores of the bootstrap nodes, or per 4 of their worker threads if that number is set";
     join: Vec<String> = Vec::new(), list "ADDRESSES", OnRestart,
         "Addresses of cluster members, comma-separated: used to join if the data directory is empty, and later to \
          find the cluster again";

@@ -1,5 +1,5 @@
 //! The report behind `kvctl balance`: each node's load, the balancer's next steps or the reason it waits, its progress,
-//! and the imbalances that it cannot correct. No I/O.
+//! the imbalances that it cannot correct, and the merges that it leaves to an operator. No I/O.
 //!
 //! Invariants: the steps and the forecast come from the real planner, run on the controller's latest observation.
 
@@ -50,6 +50,7 @@ pub fn outlook(records: &Records, observed: Option<&Observed>) -> GetBalanceResp
         waiting: waiting.unwrap_or_default(),
         progress,
         imbalances,
+        merge_suggestions: state.merge_suggestions(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Plans automatic splits of large shards and merges of small adjacent ones. No I/O.
+//! Plans automatic splits of large shards and merges of small adjacent ones, and suggests further merges. No I/O.
 //!
 //! Invariants:
 //! - one split starts per round, and merges of disjoint pairs run concurrently;
@@ -14,7 +14,11 @@ use kv_node_catalog::records::runs;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::levels::SPLITS;
 use kv_proto::limits::SPLIT_BYTES;
-use kv_proto::pb::admin::v1::{Action, ActionKind, BalanceStep, MergeShardsRequest, NodeState, Shard, SplitMode};
+use kv_proto::pb::admin::v1::{
+    Action, ActionKind, BalanceStep, Keyspace, KeyspaceState, MergeShardsRequest, MergeSuggestion, Node, NodeState,
+    Shard, SplitMode,
+};
+use kv_proto::redis_rows::database;
 use kv_raft::replica::Replica;
 
 use super::cluster_state::ClusterState;
@@ -68,19 +72,55 @@ impl<'a> ClusterState<'a> {
         Some(if keyspace.split_bytes == 0 { default_bytes } else { keyspace.split_bytes })
     }
 
-    /// Returns the default split size of each keyspace. Unreachable nodes count, since they are expected back.
+    /// Unreachable nodes count, since they are expected back.
+    fn active_nodes(&self) -> impl Iterator<Item = &'a Node> {
+        self.records.nodes.values().filter(|node| node.state() == NodeState::Active)
+    }
+
+    fn split_sizes(&self) -> SplitSizes {
+        let machines = self.active_nodes().map(|node| self.observed.machines.get(&node.node_id));
+        let disks = machines.map(|machine| machine.map_or(0, |known| known.disk_total));
+        SplitSizes::new(self.active_nodes().count() as u64, disks)
+    }
+
+    /// Returns the default split size of each keyspace.
     fn default_split_sizes(&self) -> BTreeMap<u32, u64> {
-        let active = || self.records.nodes.values().filter(|node| node.state() == NodeState::Active);
-        let machines = active().map(|node| self.observed.machines.get(&node.node_id));
-        let sizes = SplitSizes::new(
-            active().count() as u64,
-            machines.map(|machine| machine.map_or(0, |known| known.disk_total)),
-        );
+        let sizes = self.split_sizes();
         let mut counts = BTreeMap::new();
         for shard in self.records.shards.values() {
             *counts.entry(shard.keyspace_id).or_insert(0_u64) += 1;
         }
-        counts.into_iter().map(|(keyspace, shards)| (keyspace, sizes.bytes(shards))).collect()
+        let size = |id: u32, shards: u64| {
+            let is_confined = self.records.keyspaces.get(&id).is_some_and(|keyspace| self.is_confined_redis(keyspace));
+            if is_confined { sizes.confined_redis_bytes(shards) } else { sizes.bytes(shards) }
+        };
+        counts.into_iter().map(|(id, shards)| (id, size(id, shards))).collect()
+    }
+
+    /// Returns the Redis databases that would stay in one shard if an operator merged theirs. The controller does not,
+    /// because an operator may have chosen the shards, and because such a merge copies much data through the log.
+    pub(super) fn merge_suggestions(&self) -> Vec<MergeSuggestion> {
+        let nodes = self.active_nodes().count();
+        let default_bytes = self.split_sizes().confined_redis_bytes(1);
+        let is_candidate = |keyspace: &&Keyspace| {
+            database(&keyspace.name).is_some()
+                && keyspace.state() == KeyspaceState::Ready
+                && nodes <= keyspace.replicas as usize
+        };
+        let suggestion = |keyspace: &Keyspace| {
+            let shards = || self.records.shards.values().filter(|shard| shard.keyspace_id == keyspace.keyspace_id);
+            let first = shards().min_by_key(|shard| &shard.start)?;
+            let bytes: u64 = shards().map(|shard| self.observed.bytes.get(&shard.shard_id)).sum::<Option<u64>>()?;
+            let count = u32::try_from(shards().count()).ok()?;
+            let fits = bytes <= self.split_threshold(first, default_bytes)?.min(default_bytes) / MERGE_SIZE_DIVISOR;
+            (count > 1 && fits).then(|| MergeSuggestion {
+                keyspace: keyspace.name.clone(),
+                first_shard_id: first.shard_id,
+                shards: count,
+                bytes,
+            })
+        };
+        self.records.keyspaces.values().filter(is_candidate).filter_map(suggestion).collect()
     }
 
     /// Whether a recent merge failed because rows of this shard did not fit in a merge step.

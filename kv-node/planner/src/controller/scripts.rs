@@ -20,7 +20,8 @@
 //!   `size SHARD bytes=N`, `hot SHARD` (has a hot key), `spanned SHARD` (its requests would span a split),
 //!   `load SHARD [leader=CORES] [follower=CORES] [wave=SECONDS]` (a node has 4 cores);
 //! - time: `pass SECONDS`, `unwatched SECONDS` (with no controller), `watch MINUTES` (prints balancing steps);
-//! - output: `show`, `actions`, `silences` (recorded downtime), `outlook` (the balance report).
+//! - output: `show`, `actions`, `silences` (recorded downtime), `outlook` (the balance report),
+//!   `suggestions` (of merges).
 //!
 //! Not here: the simulated cluster (`world`).
 
@@ -245,6 +246,7 @@ impl goldenscript::Runner for World {
                 self.edit(edited.map(|change| (change, String::new())))
             }
             "outlook" => Ok(self.outlook()),
+            "suggestions" => Ok(self.merge_suggestions()),
             "knows" => {
                 let node = id()?;
                 let known = u32::try_from(number(&mut arguments, "level")?)?;

@@ -7,6 +7,7 @@ use kv_proto::levels::NEWEST;
 use kv_proto::pb::admin::v1::{Action, CreateKeyspaceRequest, KeyspaceKind, NodeState};
 use kv_raft::replica::Replica;
 
+use super::costs::Load;
 use super::merge;
 use super::plan::plan;
 use super::step::Step;
@@ -18,13 +19,17 @@ const HOUR_SECONDS: u64 = 3600;
 
 /// Returns three nodes with large disks and one keyspace, whose shards are numbered from 2.
 fn cluster(shards: u32, shard_bytes: u64) -> World {
+    cluster_with("users", shards, shard_bytes)
+}
+
+fn cluster_with(keyspace: &str, shards: u32, shard_bytes: u64) -> World {
     let mut world = World::default();
     world.costs.disk = Some(4096 * GIB);
     world.nodes(3).unwrap();
     let cluster = world.records.cluster.as_mut().unwrap();
     (cluster.feature_level, cluster.next_feature_level) = (NEWEST, NEWEST);
     let kind = KeyspaceKind::Hash.into();
-    let request = CreateKeyspaceRequest { name: "users".into(), kind, replicas: 3, shards, ..Default::default() };
+    let request = CreateKeyspaceRequest { name: keyspace.into(), kind, replicas: 3, shards, ..Default::default() };
     let created = keyspaces::create(&world.records, &request, |_| true, 5);
     world.edit(created).unwrap();
     world.settle().unwrap();
@@ -67,6 +72,46 @@ fn an_explicit_split_size_is_used_as_it_is() {
         world.records.keyspaces.values_mut().for_each(|keyspace| keyspace.split_bytes = split_bytes);
         assert_eq!(plans_split(&mut world), splits);
     }
+}
+
+#[test]
+fn an_explicit_split_size_applies_to_a_redis_database() {
+    let mut world = cluster_with("redis0", 1, 3 * GIB);
+    assert!(!plans_split(&mut world));
+    world.records.keyspaces.values_mut().for_each(|keyspace| keyspace.split_bytes = 2 * GIB);
+    assert!(plans_split(&mut world));
+}
+
+#[test]
+fn replacing_a_node_does_not_split_a_redis_database() {
+    for is_dead in [false, true] {
+        let mut world = cluster_with("redis0", 1, 20 * GIB);
+        world.pass(2 * HOUR_SECONDS);
+        world.nodes(4).unwrap();
+        assert!(!plans_split(&mut world));
+        if is_dead {
+            world.dead.insert(3);
+        } else {
+            world.set_node(3, NodeState::Draining).unwrap();
+        }
+        world.pass(2 * HOUR_SECONDS);
+        let steps = world.settle().unwrap();
+        assert!(!steps.contains(" is split: "), "{steps}");
+    }
+}
+
+#[test]
+fn load_splits_a_redis_database_only_with_several_shards_or_further_nodes() {
+    let splits = |shards, nodes| {
+        let mut world = cluster_with("redis0", shards, 1);
+        world.nodes(nodes).unwrap();
+        world.calm = true;
+        world.settle().unwrap();
+        world.pass(2 * HOUR_SECONDS);
+        world.costs.loads.insert(2, Load { leader: 3.2, follower: 0.4, wave: 0 });
+        world.watch(10).unwrap().contains(" is split: ")
+    };
+    assert_eq!([splits(1, 3), splits(2, 3), splits(1, 6)], [false, true, true]);
 }
 
 #[test]

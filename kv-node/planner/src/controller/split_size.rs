@@ -4,6 +4,8 @@
 //! square root of the data. On three nodes, shards split at 2 GiB until there are three, at 5 GiB until there are six,
 //! at 10 GiB until there are nine, and so on (ADR 0065).
 //!
+//! A Redis database that cannot spread to further nodes starts at 32 GiB instead (ADR 0134).
+//!
 //! Invariants: the size is never below [`SPLIT_BYTES`], and a split never lowers it.
 //!
 //! Not here: explicit sizes, and choosing the shard to split (`resize`).
@@ -15,6 +17,10 @@ const STEP_BYTES: u64 = 5 << 30;
 
 /// The largest default split size. Copying such a shard takes 13 minutes at the default snapshot rate.
 const SPLIT_BYTES_MAX: u64 = 100 << 30;
+
+/// The lowest split size of a Redis database that cannot spread. Copying such a shard takes 12 minutes at the lowest
+/// measured rate of 47 MiB/s, and so no longer than [`SPLIT_BYTES_MAX`] allows.
+const CONFINED_REDIS_BYTES: u64 = 32 << 30;
 
 /// A shard takes at most 1/N of a disk, so that a node with a fifth of its disk to spare can receive a replica.
 const DISK_SHARE: u64 = 5 * REPLICAS_ROOM;
@@ -40,6 +46,11 @@ impl SplitSizes {
     /// Returns the split size of a keyspace with this many shards.
     pub(super) fn bytes(self, shards: u64) -> u64 {
         (shards / self.nodes).saturating_mul(STEP_BYTES).clamp(SPLIT_BYTES, self.bytes_max)
+    }
+
+    /// Like [`Self::bytes`], for a Redis database of which every node holds every shard.
+    pub(super) fn confined_redis_bytes(self, shards: u64) -> u64 {
+        self.bytes(shards).max(CONFINED_REDIS_BYTES.min(self.bytes_max))
     }
 }
 
@@ -75,6 +86,13 @@ mod tests {
         assert_eq!([2, 16, 128, 1024].map(|gibibytes| shards_for(3, gibibytes)), [1, 4, 12, 32]);
         assert_eq!(shards_for(9, 1024), 63);
         assert_eq!(shards_for(100, 50 * 1024), 1024);
+    }
+
+    #[test]
+    fn a_confined_redis_database_starts_at_the_size_that_a_repair_and_the_disks_allow() {
+        let size = |disk: u64, shards| SplitSizes::new(3, [disk * GIB; 3]).confined_redis_bytes(shards) / GIB;
+        assert_eq!([1, 20, 21, 1000].map(|shards| size(4000, shards)), [32, 32, 35, 100]);
+        assert_eq!([10, 200, 640].map(|disk| size(disk, 1)), [2, 10, 32]);
     }
 
     #[test]

@@ -180,6 +180,21 @@ fn oversized_shards_are_split_unless_their_keyspace_disables_it() {
 }
 
 #[test]
+fn a_redis_database_splits_late_until_the_cluster_has_grown() {
+    run("a_redis_database_splits_late");
+}
+
+#[test]
+fn a_busy_redis_database_stays_whole_and_is_reported() {
+    run("a_busy_redis_database");
+}
+
+#[test]
+fn merging_a_redis_database_is_suggested_but_left_to_the_operator() {
+    run("redis_merges_are_suggested");
+}
+
+#[test]
 fn a_restarted_node_is_not_mistaken_for_an_idle_one() {
     run("load_of_a_node_that_starts_again");
 }

@@ -387,7 +387,8 @@ impl World {
             }
             cluster.next_node_id += 1;
             let address = format!("n{node_id}");
-            let node = Node { node_id, address, state: NodeState::Active.into(), ..Default::default() };
+            let joined_ms = self.costs.seconds * 1000;
+            let node = Node { node_id, address, joined_ms, state: NodeState::Active.into(), ..Default::default() };
             let mut change = Change::default();
             change.put(Record::Node(node)).put(Record::Cluster(cluster));
             let base = self.records.clone();

@@ -273,7 +273,7 @@ struct Plan<'a> {
 impl Plan<'_> {
     fn change(&self, mut cluster: Cluster, mut loads: PlacementCounts) -> Result<(Change, Keyspace), ServiceError> {
         let mut change = Change::default();
-        let ranges = self.ranges(cluster.default_shards);
+        let ranges = self.ranges(self.default_shards(&cluster));
         let voters = usize::try_from(self.replicas).unwrap_or(usize::MAX);
         let remedy = "start, undrain or add nodes, or ask for fewer replicas";
         let too_few = || refused(format!("{voters} replicas need as many active, reachable nodes: {remedy}"));
@@ -306,6 +306,13 @@ impl Plan<'_> {
             KeyspaceKind::Unspecified | KeyspaceKind::Hash => KeyspaceKind::Hash,
             KeyspaceKind::Range => KeyspaceKind::Range,
         }
+    }
+
+    /// Returns the shard count of a hash keyspace that specifies none. Redis pipelines and multi-key commands are
+    /// fastest on one shard (ADR 0134).
+    fn default_shards(&self, cluster: &Cluster) -> u32 {
+        let is_redis = self.request.is_redis_copy || redis_rows::database(&self.request.name).is_some();
+        if is_redis { 1 } else { cluster.default_shards }
     }
 
     /// Returns the key ranges of the initial shards. `default` is the shard count of a hash keyspace that specifies

@@ -271,6 +271,20 @@ fn a_keyspace_configures_how_its_shards_are_split_and_where_they_are_led() {
 }
 
 #[test]
+fn a_redis_database_starts_with_one_shard_unless_the_request_has_more() {
+    let shards = |name: &str, shards, is_redis_copy| {
+        let request = CreateKeyspaceRequest { name: name.into(), shards, is_redis_copy, ..Default::default() };
+        let records = one_node();
+        let (change, keyspace) = keyspaces::create(&records, &request, |_| true, 7).unwrap();
+        let after = change.applied_to(&records, Timestamp(2));
+        after.shards.values().filter(|shard| shard.keyspace_id == keyspace.keyspace_id).count()
+    };
+    assert_eq!([shards("redis0", 0, false), shards("redis15", 0, false), shards("copy", 0, true)], [1; 3]);
+    assert_eq!([shards("redis0", 5, false), shards("copy", 5, true)], [5; 2]);
+    assert_eq!([shards("users", 0, false), shards("redis16", 0, false)], [2; 2]);
+}
+
+#[test]
 fn a_redis_copy_is_marked_only_from_its_feature_level_on() {
     for (level, name, is_marked) in
         [(REDIS_KEYSPACES - 1, "copy", false), (REDIS_KEYSPACES, "copy", true), (REDIS_KEYSPACES, "redis1", false)]

@@ -8,6 +8,7 @@ use kv_view::access::AuditView;
 use kv_view::activity::{ActivityView, ClusterEventView, ExplanationView, RequestView};
 use kv_view::advise::AdviceReport;
 use kv_view::audit::{AuditGapView, is_intact};
+use kv_view::gather::Source as _;
 use kv_view::loads::ShardLoadView;
 use serde_json::{Value, json};
 
@@ -115,7 +116,8 @@ async fn list_events(call: Arc<Call>, Newest { limit }: Newest) -> RestResult<Cl
 }
 
 async fn advise(call: Arc<Call>, AdviceWindow { window_seconds }: AdviceWindow) -> RestResult<AdviceReport> {
-    Ok(AdviceReport::of(&call.ask(pb::GetQueryStatsRequest { window_seconds, only_own: false }).await?))
+    let stats = call.ask(pb::GetQueryStatsRequest { window_seconds, only_own: false }).await?;
+    Ok(AdviceReport::with_merges(&stats, call.balance()).await)
 }
 
 async fn list_loads(call: Arc<Call>, Busiest { keyspace, limit }: Busiest) -> RestResult<Loads> {

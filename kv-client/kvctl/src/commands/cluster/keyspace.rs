@@ -176,7 +176,7 @@ pub(crate) struct CreateArgs {
     /// Voters per shard: 1, 3, 5 or 7; 0 for the cluster's default
     #[arg(long, default_value_t = 0, value_name = "N")]
     replicas: u32,
-    /// Initial number of shards; 0 for the cluster's default
+    /// Initial number of shards; 0 for the cluster's default, or 1 for a Redis database
     #[arg(long, default_value_t = 0, value_name = "N", conflicts_with = "range")]
     shards: u32,
     /// With --range: a split point between initial shards, in --key-encoding; repeatable

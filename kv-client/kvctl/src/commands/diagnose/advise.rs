@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kv_proto::pb::admin::v1::GetQueryStatsRequest;
 use kv_view::advise::{AdviceReport, AdviceView};
+use kv_view::gather::Source as _;
 use kv_view::human;
 use kv_view::text::show;
 use serde_json::json;
@@ -32,7 +33,9 @@ impl Context {
     pub(crate) async fn advise(&self, args: &AdviseArgs) -> Result<Exit, Failure> {
         let window_seconds = u32::try_from(args.window.as_secs().max(1)).unwrap_or(u32::MAX);
         let stats = self.admin().get_query_stats(GetQueryStatsRequest { window_seconds, only_own: false }).await;
-        let report = AdviceReport::of(&stats.map_err(|error| error.read("read the query statistics"))?);
+        let stats = stats.map_err(|error| error.read("read the query statistics"))?;
+        let source = self.admin_source();
+        let report = AdviceReport::with_merges(&stats, source.balance()).await;
         self.output.show(json!(report), |style| render(&report, style))?;
         Ok(Exit::Ok)
     }
@@ -65,8 +68,8 @@ fn section(advice: &AdviceView, style: Style) -> String {
     let mut lines = vec![
         format!("{} in keyspace {}, last seen {last_seen}", style.paint(&advice.rule, Tone::Warn), advice.keyspace),
         labelled("  evidence  ", &advice.what, style),
-        labelled("  clients   ", &clients.join(", "), style),
     ];
+    lines.extend((!clients.is_empty()).then(|| labelled("  clients   ", &clients.join(", "), style)));
     lines.extend(advice.remedies.iter().map(|remedy| labelled("  remedy    ", remedy, style)));
     lines.join("\n")
 }

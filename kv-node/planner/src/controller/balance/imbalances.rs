@@ -118,6 +118,10 @@ impl Model<'_> {
             None if keyspace.split() == SplitMode::Off => {
                 format!("shard {id} must be split, but automatic splits are off for keyspace {:?}", keyspace.name)
             }
+            None if self.state.stays_whole_under_load(shard.record) => format!(
+                "shard {id} holds a whole Redis database, and a split would slow its pipelines and multi-key commands: \
+                 if its clients use neither, run `kvctl shard split {id}`"
+            ),
             None => return None,
         })
     }

@@ -64,6 +64,7 @@ impl Model<'_> {
             cost * part >= PART_COST_MIN * self.mean.of(Resource::Cpu)
                 && self[*shard].mobility != Mobility::Fixed
                 && self.state.may_resize(record)
+                && !self.state.stays_whole_under_load(record)
                 && !self.state.observed.split_refusals.contains_key(&record.shard_id)
         };
         let targets = self.targets(GOAL, from);

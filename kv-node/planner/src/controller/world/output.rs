@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use kv_proto::pb::admin::v1::{Action, ReplicaRole, Shard};
+use kv_proto::pb::admin::v1::{Action, MergeSuggestion, ReplicaRole, Shard};
 
 use super::World;
 use crate::controller::outlook::outlook;
@@ -59,6 +59,14 @@ impl World {
             let _ = writeln!(lines, "imbalance: {}: {}", imbalance.description, imbalance.reason);
         }
         lines
+    }
+
+    pub(in crate::controller) fn merge_suggestions(&mut self) -> String {
+        let observed = self.observe();
+        let line = |MergeSuggestion { keyspace, first_shard_id, shards, bytes }| {
+            format!("{keyspace}: {shards} shards with {} MiB fit into shard {first_shard_id}\n", bytes >> 20)
+        };
+        outlook(&self.records, Some(&observed)).merge_suggestions.into_iter().map(line).collect()
     }
 
     pub(in crate::controller) fn silences(&self) -> String {
