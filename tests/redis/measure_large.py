@@ -56,7 +56,7 @@ def measure(nodes: list[Node], operation: Operation) -> str:
 def main(shard_count: str, *names: str) -> None:
     for workload in (one for one in ALL if not names or one.__name__ in names):
         cells = [str(workload.__doc__).rstrip(".")]
-        with redis_cluster() as nodes, connect(nodes[0]) as server:
+        with redis_cluster(databases=()) as nodes, connect(nodes[0]) as server:
             control(nodes, "keyspace", "create", "redis0", "--shards", shard_count)
             create_database(server)
             transfer_leaders(nodes, nodes[1])

@@ -33,7 +33,7 @@ nodes: list[Node] = []
 
 
 def setUpModule() -> None:
-    nodes[:] = unittest.enterModuleContext(redis_cluster("--redis-sentinel-names=mymaster,shop"))
+    nodes[:] = unittest.enterModuleContext(redis_cluster("--redis-sentinel-names=mymaster,shop", databases=(0, 1)))
     with connect(nodes[0]) as server:
         create_database(server)
 

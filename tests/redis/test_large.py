@@ -58,7 +58,7 @@ class Sizes(unittest.TestCase):
 
     def test_the_commands_of_libraries_work_through_a_follower(self) -> None:
         for shard_count in choose(["6"], ["1", "6"]):
-            with redis_cluster() as nodes, connect(nodes[0]) as server:
+            with redis_cluster(databases=()) as nodes, connect(nodes[0]) as server:
                 create(nodes, server, "--shards", shard_count)
                 transfer_leaders(nodes, nodes[1])
                 for workload in choose(QUICK, ALL):
@@ -66,7 +66,7 @@ class Sizes(unittest.TestCase):
                         workload(server, choose(1, 10))()
 
     def test_encrypted_large_values_survive_a_split_a_restore_and_an_import(self) -> None:
-        with redis_cluster(secure=True) as nodes, connect(nodes[0]) as server:
+        with redis_cluster(secure=True, databases=()) as nodes, connect(nodes[0]) as server:
             control(nodes, "user", "create", "ann", "--admin", "--no-password")
             key = control(nodes, "api-key", "create", "ann").strip()
             control(nodes, "tenant", "create", "vault", "--encrypted")
@@ -96,7 +96,7 @@ class Atomicity(unittest.TestCase):
     """With crashes of the node that coordinates."""
 
     def setUp(self) -> None:
-        self.nodes = self.enterContext(redis_cluster())
+        self.nodes = self.enterContext(redis_cluster(databases=()))
         self.server = self.enterContext(connect(self.nodes[0]))
         create(self.nodes, self.server, "--shards=1")
 

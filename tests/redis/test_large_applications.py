@@ -49,7 +49,7 @@ class OneShard(unittest.TestCase):
     shards = 1
 
     def check(self, application: Application, await_trigger: Callable[[Node], None] = await_large_write) -> None:
-        with redis_cluster() as nodes, connect(nodes[0]) as server:
+        with redis_cluster(databases=()) as nodes, connect(nodes[0]) as server:
             control(nodes, "keyspace", "create", "redis0", f"--shards={self.shards}")
             create_database(server)
             transfer_leaders(nodes, nodes[1])

@@ -153,6 +153,7 @@ class Primary(unittest.TestCase):
         self.addCleanup(self.standby.kill)
         self.standby.start()
         self.standby.await_probes()
+        until(lambda: control([self.standby], "keyspace", "create", "redis0", "--shards=2"))
         self.copy = self.enterContext(connect(self.standby))
         self.start_replicator()
         self.await_standby()

@@ -38,7 +38,7 @@ class Limits(unittest.TestCase):
 
     def setUp(self) -> None:
         # By default, jemalloc never unmaps the memory that it has released, so the limit would count that too.
-        self.nodes = self.enterContext(redis_cluster(variables={"MALLOC_CONF": "retain:false"}))
+        self.nodes = self.enterContext(redis_cluster(databases=(), variables={"MALLOC_CONF": "retain:false"}))
         for node in self.nodes:
             assert node.process
             resource.prlimit(node.process.pid, resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))

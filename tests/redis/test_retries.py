@@ -92,7 +92,7 @@ class Pipelines(unittest.TestCase):
             self.assertIn(stored[element], allowed, f"{sender.name}: push {element.strip()} got {result!r}")
 
     def test_a_rate_limit_repeats_no_write_and_only_slows_single_commands(self) -> None:
-        with redis_cluster(size=1) as nodes, connect(nodes[0]) as server:
+        with redis_cluster(size=1, databases=()) as nodes, connect(nodes[0]) as server:
             control(nodes, "tenant", "create", "shop")
             control(nodes, "keyspace", "create", "redis0", "--tenant=shop", "--shards=1")
             create_database(server)
@@ -127,7 +127,7 @@ class Pipelines(unittest.TestCase):
             self.assertEqual(set(senders[-1].results()), {"done"})
 
     def test_a_shard_without_a_leader_repeats_no_write_and_a_deletion_is_partial(self) -> None:
-        with redis_cluster() as nodes:
+        with redis_cluster(databases=()) as nodes:
             control(nodes, "keyspace", "create", "redis0", "--shards=2", "--replicas=1")
             by_id = {node_id(nodes, node): node for node in nodes}
             home, victim = (by_id[shard["replicas"][0]["node"]] for shard in shards(nodes, "redis0"))
@@ -164,7 +164,7 @@ class HeldCommands(unittest.TestCase):
     """Commands that a node holds while it waits."""
 
     def test_a_command_whose_client_has_given_up_is_not_applied_beside_its_second_copy(self) -> None:
-        with redis_cluster() as nodes:
+        with redis_cluster(databases=()) as nodes:
             control(nodes, "keyspace", "create", "redis0", "--shards=2", "--replicas=1")
             by_id = {node_id(nodes, node): node for node in nodes}
             home, victim = (by_id[shard["replicas"][0]["node"]] for shard in shards(nodes, "redis0"))

@@ -107,7 +107,7 @@ class ShardWithoutLeader(unittest.TestCase):
     """Each node has the only replica of one shard. The hash tags b, c and a are in the first, second and third."""
 
     def test_its_expired_values_do_not_delay_those_of_other_shards(self) -> None:
-        nodes = self.enterContext(redis_cluster())
+        nodes = self.enterContext(redis_cluster(databases=()))
         control(nodes, "keyspace", "create", "redis0", "--shards=3", "--replicas=1")
         with connect(nodes[0]) as server:
             create_database(server)

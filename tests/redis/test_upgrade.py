@@ -92,7 +92,8 @@ class Patches(unittest.TestCase):
 
     def test_old_pages_are_patched_only_after_the_upgrade_and_followers_rebuild_them(self) -> None:
         program = str(released_node("07e7b54f")) if is_long() else "kv-node-failpoints"
-        nodes = self.enterContext(redis_cluster(shards=1, program=program, variables={"KNOWN_FEATURE_LEVEL": "18"}))
+        variables = {"KNOWN_FEATURE_LEVEL": "18"}
+        nodes = self.enterContext(redis_cluster(shards=1, databases=(), program=program, variables=variables))
         elements = [noise(100 + index % 7) for index in range(400)]
         with connect(nodes[0]) as server:
             create_database(server)

@@ -80,6 +80,10 @@ class RestlessCluster:
     def document(self, *arguments: str) -> Json:
         return dict(json.loads(self.control("-o", "json", *arguments)))
 
+    def create_database(self, name: str) -> None:
+        """Creates a Redis database with several shards. Its first use would give it only one."""
+        self.control("keyspace", "create", name, f"--shards={SHARDS}")
+
     def shards(self, *keyspace: str) -> list[Json]:
         return list(self.document("shard", "list", *keyspace)["shards"])
 

@@ -49,6 +49,7 @@ class Completeness(unittest.TestCase):
     def setUpClass(cls) -> None:
         etcd_port = spare_port()
         cls.cluster = cls.enterClassContext(restless_cluster(etcd={"store": etcd_port}))
+        cls.cluster.create_database("redis0")
         host = cls.cluster.gateway.host
         cls.grpc = cls.enterClassContext(closing(etcd_api.Client(f"{host}:{grpc_port()}")))
         cls.etcd = cls.enterClassContext(closing(etcd_api.Client(f"{host}:{etcd_port}")))

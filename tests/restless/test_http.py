@@ -24,8 +24,8 @@ class Rest(unittest.TestCase):
 
     def test_the_data_routes_pass_their_tests(self) -> None:
         cluster = self.enterContext(restless_cluster("--http-hosts=kv.test"))
-        for name in KEYSPACES[1:]:
-            cluster.control("keyspace", "create", name)
+        for name in (*KEYSPACES[1:], "redis3"):
+            cluster.create_database(name)
         tests = tests_of([test_rest.Rest, test_data_calls.Ranges], EXCLUDED)
         for test in tests:
             assert isinstance(test, test_rest.Rest | test_data_calls.Ranges)

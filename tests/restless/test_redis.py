@@ -25,6 +25,7 @@ cluster: RestlessCluster
 def setUpModule() -> None:
     global cluster
     cluster = unittest.enterModuleContext(restless_cluster())
+    cluster.create_database(DATABASE)
     empty_database()
 
 

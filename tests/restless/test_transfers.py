@@ -11,7 +11,7 @@ from importers import DATABASES, EtcdMigration, Importer, LiveRedis, PlainFile
 from imports import ImportScenario
 from ports import ETCD_PORTS, etcd_port, grpc_port
 from relay import Relay
-from restless_cluster import RestlessCluster, restless_cluster
+from restless_cluster import SHARDS, RestlessCluster, restless_cluster
 from servers import ETCD_KEYSPACES, Cluster
 from tiers import long_tier, seed
 
@@ -24,7 +24,7 @@ def setUpModule() -> None:
     ports = dict(zip(ETCD_KEYSPACES, map(etcd_port, ETCD_PORTS), strict=True))
     restless = unittest.enterModuleContext(restless_cluster(etcd=ports))
     relay = unittest.enterModuleContext(closing(Relay(restless.gateway.host, grpc_port())))
-    gateway = Cluster(restless.gateway, relay, ports)
+    gateway = Cluster(restless.gateway, relay, ports, SHARDS)
     unittest.addModuleCleanup(gateway.kill_commands)
     unittest.addModuleCleanup(test_interruptions.shared_servers.close)
 

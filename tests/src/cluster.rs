@@ -22,7 +22,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
 use kv_client::Client;
 use kv_client::tls::secret::ClusterSecret;
-use kv_proto::pb::admin::v1::ReplicaRole;
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, ReplicaRole};
 use tempfile::TempDir;
 
 use crate::clients::admin::Admin;
@@ -251,6 +251,12 @@ impl Cluster {
     pub async fn restart(&mut self, number: usize) -> Result<()> {
         self.node_mut(number).start().await?;
         self.ready().await
+    }
+
+    /// Creates a Redis database with as many shards as the default keyspace. Its first use would give it only one.
+    pub async fn create_database(&self, number: u32) -> Result<()> {
+        let (name, shards) = (format!("redis{number}"), self.settings.default_shards);
+        self.admin().await?.create_keyspace(CreateKeyspaceRequest { name, shards, ..Default::default() }).await
     }
 
     /// Restarts the nodes with Redis ports, and returns their addresses. Each node needs its own port, so the shared

@@ -296,13 +296,16 @@ class LiveRedis(Importer):
             self.recreate_database(database)
 
     def recreate_database(self, database: int) -> None:
-        def is_created_by_a_read() -> bool:
+        def is_created() -> bool:
+            # A running import may create the database first, with one shard.
+            with suppress(AssertionError):
+                self.cluster.control("keyspace", "create", f"redis{database}", f"--shards={self.cluster.shards}")
             with suppress(redis.RedisError), self.cluster.redis(database) as client:
                 return client.dbsize() is not None
             return False
 
         self.cluster.delete(f"redis{database}")
-        wait_for(is_created_by_a_read, f"database {database}")
+        wait_for(is_created, f"database {database}")
 
     def target(self) -> Contents:
         return read_databases(self.cluster.redis)

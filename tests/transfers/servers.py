@@ -72,8 +72,9 @@ class Command:
 class Cluster:
     """One node, which advertises its relay."""
 
-    def __init__(self, node: Node, relay: Relay, etcd_ports: dict[str, int]) -> None:
-        """Takes a running node."""
+    def __init__(self, node: Node, relay: Relay, etcd_ports: dict[str, int], shards: int) -> None:
+        """Takes a running node, and the shard count of its hash keyspaces."""
+        self.shards = shards
         self.node, self.relay, self.etcd_ports = node, relay, etcd_ports
         self.directory = node.directory
         self.commands: list[Command] = []
@@ -113,12 +114,13 @@ class Cluster:
 @contextmanager
 def relayed_cluster() -> Iterator[Cluster]:
     etcd_ports = dict(zip(ETCD_KEYSPACES, map(etcd_port, ETCD_PORTS), strict=True))
+    shards = 2
     with closing(Relay(HOST, grpc_port())) as relay:
-        flags = ["--bootstrap", "--default-shards=2", f"--advertise={relay.address}"]
+        flags = ["--bootstrap", f"--default-shards={shards}", f"--advertise={relay.address}"]
         flags.append(f"--redis-listen={HOST}:{redis_port()}")
         flags.append("--etcd-listen=" + ",".join(f"{HOST}:{port}={name}" for name, port in etcd_ports.items()))
         with cluster_of(lambda directory: [plain_node(HOST, directory, flags, {})], "health") as (node,):
-            yield Cluster(node, relay, etcd_ports)
+            yield Cluster(node, relay, etcd_ports, shards)
 
 
 class Server:

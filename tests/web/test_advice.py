@@ -40,8 +40,8 @@ class Advice(unittest.TestCase):
         kvctl(self.nodes, "keyspace", "create", keyspace, *options)
         await_catalog(self.nodes)
 
-    def database(self, number: int) -> redis.Redis:
-        self.create(f"redis{number}")
+    def database(self, number: int, shards: int = 4) -> redis.Redis:
+        self.create(f"redis{number}", f"--shards={shards}")
         client = redis.Redis(self.nodes[0].host, redis_port(), number, socket_timeout=HANG_SECONDS)
         self.addCleanup(client.close)
         return client
@@ -221,10 +221,34 @@ class Advice(unittest.TestCase):
             count(lambda _: "total")
             self.expect("hot-key", key="total")
 
-        client = self.database(5)
+        # With several shards, this much traffic would also get the advice to merge them.
+        client = self.database(5, shards=1)
         until(provoke)
         with self.remedy("total:15"):
             count(lambda number: f"total:{number % 16}")
+
+    def test_a_busy_redis_database_of_several_shards_but_not_a_new_one(self) -> None:
+        def provoke() -> None:
+            with client.pipeline(transaction=False) as pipeline:
+                for number in range(12_000):
+                    pipeline.get(f"{{user}}:{number}")
+                pipeline.execute()
+            self.expect("redis-shards")
+
+        def shards(keyspace: str) -> list[Json]:
+            return list(json.loads(kvctl(self.nodes, "-o", "json", "shard", "list", keyspace))["shards"])
+
+        kvctl(self.nodes, "redis", "-n", "7", "SET", "first", "use")
+        until(lambda: self.assertEqual(len(shards("redis7")), 1))
+        client = self.database(6, shards=2)
+        client.mset({"a": 1, "b": 2})
+        until(provoke)
+        command = f"shard merge {shards('redis6')[0]['shard']}"
+        self.assertIn(f"kvctl {command}, 1 time:", self.expect("redis-shards")["remedies"][0])
+        until(lambda: self.assertIn("redis-shards", json.dumps(ok(self.nodes[1], "GET /v1/advice"))))
+        until(lambda: self.kvctl(*command.split()))
+        until(lambda: self.assertEqual(self.advice(), []))
+        self.assertEqual(client.mget("a", "b"), [b"1", b"2"])
 
 
 class Coverage(unittest.TestCase):

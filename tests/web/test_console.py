@@ -273,7 +273,7 @@ class Console(WithUsers):
         self.assert_shows("dialog .notice", "cannot connect to the receiver")
 
     def test_a_collection_of_redis_is_shown_with_its_size_and_elements(self) -> None:
-        kvctl(self.nodes, "keyspace", "create", "redis7")
+        kvctl(self.nodes, "keyspace", "create", "redis7", "--shards=4")
         self.addCleanup(self.rest, "DELETE /v1/keyspaces/redis7?confirm=redis7")
         await_catalog(self.nodes)
         self.log_in("ann", "keys?keyspace=redis7&prefix=")

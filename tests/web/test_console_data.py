@@ -95,7 +95,7 @@ class Data(WithUsers):
         self.assertRegex(kvctl(self.nodes, "shard", "list"), "tiny .* < 1 MiB")
 
     def test_a_redis_collection_counts_as_one_key(self) -> None:
-        self.create("redis3")
+        self.create("redis3", "--shards=4")
         kvctl(self.nodes, "redis", "-n", "3", "RPUSH", "jobs:mail", *["x" * 100] * 2000)
         self.log_in("ann", "keys?keyspace=redis3&prefix=")
         self.assert_tree("All keys 1", "jobs: 1")

@@ -5,7 +5,7 @@ import secrets
 import unittest
 
 from http_client import KEYS, Json, fetch, ok, watch
-from nodes import Node, cluster, kvctl
+from nodes import Node, await_catalog, cluster, kvctl
 
 SPACE = "/v1/keyspaces/default"
 
@@ -20,6 +20,9 @@ class Ranges(unittest.TestCase):
     def setUpClass(cls) -> None:
         cls.nodes = cls.enterClassContext(cluster(shards=4))
         cls.node = cls.nodes[0]
+        for name in ("redis1", "redis2", "redis3"):
+            kvctl(cls.nodes, "keyspace", "create", name, "--shards=4")
+        await_catalog(cls.nodes)
 
     def document(self, command: str) -> Json:
         return dict(json.loads(kvctl(self.nodes, "-o", "json", *command.split())))

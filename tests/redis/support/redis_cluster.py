@@ -6,13 +6,12 @@ import select
 import socket
 import socketserver
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nodes import NET, Node, cluster, get, kvctl, until
+from nodes import NET, Node, await_catalog, cluster, get, kvctl, until
 from ports import grpc_port, http_port, redis_port
 from support.wire import Address, Connection, Reply
 
@@ -20,13 +19,40 @@ OK = Reply("+", b"OK")
 # A node is down while this context is active.
 Outage = AbstractContextManager[object]
 
-# Three nodes that serve both Redis ports. Leaders stay where a test puts them.
-redis_cluster = partial(cluster, redis=True, balancing=False)
-
 
 def control(nodes: Sequence[Node], *arguments: str | Path) -> str:
     """Runs kvctl with a timeout that is long enough for a busy machine."""
     return kvctl(nodes, "--timeout=60s", *arguments)
+
+
+@contextmanager
+def redis_cluster(
+    *arguments: str,
+    size: int = 3,
+    shards: int = 3,
+    databases: Sequence[int] = (0,),
+    secure: bool = False,
+    program: str = "kv-node",
+    variables: Mapping[str, str] | None = None,
+) -> Iterator[list[Node]]:
+    """Runs nodes that serve both Redis ports. Leaders stay where a test puts them.
+
+    Each of `databases` is created with `shards` shards. Any other database gets one shard on its first use.
+    """
+    with cluster(
+        *arguments,
+        size=size,
+        shards=shards,
+        secure=secure,
+        redis=True,
+        balancing=False,
+        program=program,
+        variables=variables,
+    ) as nodes:
+        for number in databases:
+            control(nodes, "keyspace", "create", f"redis{number}", f"--shards={shards}")
+        await_catalog(nodes)
+        yield nodes
 
 
 def url(node: Node, port: int | None = None) -> str:

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use tonic::metadata::MetadataMap;
 
 use crate::environment::{REQUEST_TIMEOUT, connect};
-use crate::node::{PORT, name};
+use crate::node::{PORT, REDIS, REDIS_SHARE, name};
 use crate::plan::{Plan, RANGE_KEYSPACE};
 use crate::times;
 use crate::world::World;
@@ -227,6 +227,14 @@ async fn create_range_keyspace(client: &Client) -> Result<(), kv_client::Error> 
     client.keyspace(RANGE_KEYSPACE).put("live", "x").await.map(drop)
 }
 
+/// Creates Redis database 0 with the plan's shards. Its first use would give it only one.
+async fn create_database(client: &Client, shards: u32) -> Result<(), kv_client::Error> {
+    let create = CreateKeyspaceRequest { name: "redis0".to_owned(), shards, replicas: 3, ..Default::default() };
+    // An earlier attempt may have created it. If it is missing, the read fails.
+    let _ = client.admin().create_keyspace(create).await;
+    client.keyspace("redis0").get("live").await.map(drop)
+}
+
 /// Writes keys of every shard, and reads every key of the history. Fails at the first error, so the caller retries.
 /// In a new cluster, it first creates the keyspaces.
 pub(crate) async fn check_availability(world: World) -> Result<()> {
@@ -244,6 +252,9 @@ pub(crate) async fn check_availability(world: World) -> Result<()> {
     let keyspace = client.keyspace(world.plan.keyspace());
     for key in 0..16 {
         keyspace.put(format!("live/{key}"), "x").await?;
+    }
+    if is_new && world.plan.shards > 1 && world.plan.draws(REDIS, REDIS_SHARE) {
+        create_database(&client, world.plan.shards).await?;
     }
     let keys: BTreeSet<String> = world.recorder.with(|history| {
         history.operations.iter().filter_map(|operation| operation.call.key().map(str::to_owned)).collect()

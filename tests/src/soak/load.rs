@@ -52,8 +52,8 @@ impl Load {
         output: &Path,
     ) -> Result<Self> {
         grpc::prepare(cluster).await?;
+        cluster.create_database(0).await?;
         let pool = Arc::new(RedisPool::new(redis_addresses));
-        // The first command creates the database's keyspace.
         pool.send_until_success(&["GET", "unused"]).await?;
         cluster.voters(3).await?;
         let endpoints = cluster.endpoints();

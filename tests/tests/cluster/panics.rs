@@ -261,6 +261,7 @@ async fn a_disk_that_fills_while_redis_commands_wait_causes_no_panic() -> Result
     let disk = BadDisk::new(&directory.path().join("disk"))?;
     let address = format!("127.0.0.1:{}", free_port()?);
     let mut cluster = Cluster::start(Settings::default().nodes(1).line(format!("redis_listen = {address:?}"))).await?;
+    cluster.create_database(0).await?;
     cluster.node_mut(1).stop().await?;
     cluster.node_mut(1).preload(Some(disk.library()));
     cluster.restart(1).await?;

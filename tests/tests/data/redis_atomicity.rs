@@ -54,6 +54,7 @@ impl Connection {
 /// Starts a cluster whose database has two shards, and returns the addresses of its Redis ports.
 async fn start(nodes: usize) -> Result<(Cluster, Vec<String>)> {
     let mut cluster = Cluster::start(Settings::default().nodes(nodes).shards(2)).await?;
+    cluster.create_database(0).await?;
     let addresses = cluster.enable_redis_ports().await?;
     for address in &addresses {
         let write = || async { Connection::open(address).await?.run("DEL {a} {b}").await };

@@ -24,6 +24,7 @@ async fn query<T: FromRedisValue>(address: &str, pipeline: &Pipeline) -> Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn pipelined_reads_with_large_replies_keep_their_order_on_every_node() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
+    cluster.create_database(0).await?;
     let addresses = cluster.enable_redis_ports().await?;
     let mut writes = redis::pipe();
     let mut reads = redis::pipe();

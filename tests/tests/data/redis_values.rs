@@ -99,6 +99,9 @@ fn line(entry: &Entry) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_export_and_import_copy_whole_redis_values() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
+    for number in 1..=3 {
+        cluster.create_database(number).await?;
+    }
     restores_replace_whole_values(&Database::open(&cluster, 0).await?).await.context("restore")?;
     exports_hold_whole_values(&Database::open(&cluster, 1).await?).await.context("export")?;
     files_of_rows_still_work(&Database::open(&cluster, 2).await?).await.context("files of earlier versions")?;
@@ -132,7 +135,7 @@ async fn scripts_are_copied_but_are_not_keys(db: &Database, address: &str) -> Re
 
 async fn restores_replace_whole_values(db: &Database) -> Result<()> {
     let target = db.path("backups");
-    db.kvctl("keyspace create redis0 --retention 1h", 0).await?;
+    db.kvctl("keyspace create redis0 --shards 2 --retention 1h", 0).await?;
     db.fill().await?;
     db.kvctl(&format!("backup create {target}"), 0).await?;
     db.run("HSET user:hash 7 changed").await?;
@@ -215,6 +218,7 @@ async fn files_of_rows_still_work(db: &Database) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn row_tools_refuse_parts_of_redis_values_and_doctor_finds_missing_pages() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
+    cluster.create_database(0).await?;
     let db = Database::open(&cluster, 0).await?;
     db.fill().await?;
     let expected = db.content("user:").await?;
@@ -305,6 +309,7 @@ async fn missing_pages_are_reported(db: &Database) -> Result<()> {
 async fn a_replicated_redis_database_refuses_local_writes_and_a_mirror_holds_only_strings() -> Result<()> {
     let source = Cluster::start(Settings::default().nodes(1)).await?;
     let target = Cluster::start(Settings::default().nodes(1)).await?;
+    tokio::try_join!(source.create_database(0), target.create_database(0))?;
     let (primary, standby) = (Database::open(&source, 0).await?, Database::open(&target, 0).await?);
     primary.fill().await?;
     let expected = primary.content("user:").await?;

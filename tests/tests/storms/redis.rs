@@ -286,6 +286,7 @@ impl Client {
 async fn start(schedule: &Schedule, port: Port) -> Result<(Cluster, Vec<String>)> {
     let setting = if port == Port::Cluster { "redis_cluster_listen" } else { "redis_listen" };
     let (mut cluster, mut addresses) = (Cluster::start(storm::settings(schedule.nodes)).await?, Vec::new());
+    cluster.create_database(0).await?;
     for number in 1..=schedule.nodes {
         let address = format!("127.0.0.1:{}", free_port()?);
         cluster.node(number).add_line(format!("{setting} = {address:?}"))?;

@@ -64,7 +64,7 @@ async fn read_backup(context: &Context, world: &World) -> Result<Option<Historie
     if !draws_backup(&world.plan) {
         return Ok(None);
     }
-    // The first command creates the database.
+    // The first command creates the database if it has one shard.
     Client::new(context, world, CLIENTS + 1, 0).read_all().await;
     let Some(backup) = BackupOperator::new(context, world, "redis0")?.back_up_and_restore("redis1").await? else {
         return Ok(None);

@@ -265,6 +265,7 @@ async fn deletions_free_their_space_just_above_the_floor() -> Result<()> {
 async fn far_below_disk_free_min_redis_deletions_work_and_an_import_waits() -> Result<()> {
     let settings = Settings::default().line("disk_check_interval = \"100ms\"");
     let mut cluster = Cluster::start(settings.expect("the disk is full").expect("this node refuses to lead")).await?;
+    cluster.create_database(0).await?;
     let redis_ports = cluster.enable_redis_ports().await?;
     let endpoints = cluster.endpoints();
     let client = cluster.client().await?;
