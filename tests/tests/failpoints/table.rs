@@ -1,4 +1,4 @@
-//! Parses the table in docs/testing/failpoints.md, which lists each failpoint and its trigger, and compares it with the
+//! Parses the list in docs/testing/failpoints.md, which has the failpoints of each trigger, and compares it with the
 //! failpoints in the code.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,13 +31,14 @@ pub(crate) enum Trigger {
     Bulk,
 }
 
-/// The table of docs/testing/failpoints.md.
+/// Returns the trigger of each failpoint. An item of the page's list has a trigger in bold, and its failpoints as code.
 pub(crate) fn table() -> Result<BTreeMap<String, Trigger>> {
     let text = fs::read_to_string(workspace().join("docs/testing/failpoints.md"))?;
+    let (_, list) = text.split_once("\n## All failpoints\n").context("the page has no list of failpoints")?;
     let mut found = BTreeMap::new();
-    for row in text.lines().filter_map(|line| line.strip_prefix("| `")) {
-        let (name, rest) = row.split_once("` | ").context("a name")?;
-        let trigger = match rest.split_once(" | ").context("a trigger")?.0 {
+    for item in list.split("\n- **").skip(1) {
+        let (trigger, names) = item.split_once("**").context("a trigger")?;
+        let trigger = match trigger {
             "start" => Trigger::Start,
             "lead" => Trigger::Lead,
             "vote" => Trigger::Vote,
@@ -52,9 +53,11 @@ pub(crate) fn table() -> Result<BTreeMap<String, Trigger>> {
             "bug" => Trigger::Bug,
             "staged" => Trigger::Staged,
             "bulk" => Trigger::Bulk,
-            other => anyhow::bail!("{name} has the unknown trigger {other:?}"),
+            other => anyhow::bail!("the trigger {other:?} is unknown"),
         };
-        ensure!(found.insert(name.to_owned(), trigger).is_none(), "{name} is listed twice");
+        for name in names.split('`').skip(1).step_by(2) {
+            ensure!(found.insert(name.to_owned(), trigger).is_none(), "{name} is listed twice");
+        }
     }
     Ok(found)
 }
