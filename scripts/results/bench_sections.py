@@ -6,7 +6,7 @@ Not here: rendering a table (bench_tables), the text around a block (docs/result
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from bench_results import BASELINE, KV, REQUESTS, Run
+from bench_results import BASELINE, FAILED, KV, REQUESTS, Run
 from bench_tables import Table, caption, exact, render
 from markdown import paragraph
 
@@ -114,6 +114,11 @@ def puts(*systems: str) -> Table:
     return Table(["p50", "p99"], systems=systems, baseline=systems[0], system_header="while")
 
 
+def beside(baseline: str, measures: Sequence[str], description: Sequence[str]) -> Section:
+    """Compares all measures with a baseline. The page has only `measures`, and the failures."""
+    return Section([Table(baseline=baseline)], description, page=[Table([*measures, FAILED], baseline=baseline)])
+
+
 def large_data(measures: Sequence[str], loads: str = "", columns: Sequence[str] = ()) -> Table:
     return Table(measures, columns, baseline=BASELINE, loads=loads, load_header="phase")
 
@@ -129,6 +134,14 @@ TRANSACTIONS = Table(
     titles={REQUESTS: "commits"},
 )
 CONNECTIONS = Table(["memory per connection"], systems=(), load_header="clients", system_header="connections")
+PHASES = Table(["time"], ["rate", "CPU", "peak memory", "stored", "shards"], load_header="phase")
+MIXED_LOAD = Table(
+    ["p99"],
+    ["p50", "max", "worst p99 of 10 s", "count", "failed"],
+    systems=["get", "put", "scan"],
+    load_header="mixed load during",
+    system_header="request",
+)
 
 SECTIONS = {
     "etcd": Section([Table(["keys"], ["p50", "p99", "CPU", "client CPU"], baseline="etcd", titles=LOADS)]),
@@ -140,9 +153,10 @@ SECTIONS = {
     "redis": abridged(
         [
             Table(["keys"], ["p99", "CPU"], baseline="redis", titles=REDIS_LOADS),
-            *map(redis_peer, ["redis+2", "kvrocks"]),
+            redis_peer("redis+2"),
+            replace(redis_peer("kvrocks"), loads="^(set-256|get-256|set-1)$"),
         ],
-        [redis_peer("kv grpc")],
+        [replace(redis_peer("kvrocks"), loads="^(?!(set-256|get-256|set-1)$)"), redis_peer("kv grpc")],
     ),
     "transactions": Section([TRANSACTIONS], page=[replace(TRANSACTIONS, loads="^(1|64)$")]),
     "contention": Section(
@@ -241,8 +255,9 @@ SECTIONS = {
     "expiry": abridged(
         [puts("alone", "keys expire")], [Table()], ["16 clients write while {keys} other keys expire within a minute."]
     ),
-    "watches": Section(
-        [Table(baseline="etcd")],
+    "watches": beside(
+        "etcd",
+        ["p99", "memory growth of a node"],
         ["64 paced clients write to three shards while {watches} watches are open, of which {stalled} are never read."],
     ),
     "memory": Section([Table()]),
@@ -334,41 +349,35 @@ SECTIONS = {
             "The larger load has {larger_mib} MiB.",
         ],
     ),
-    "large": abridged(
-        [
-            Table(["time"], ["rate", "CPU", "peak memory", "stored", "shards"], load_header="phase"),
-            Table(
-                ["p99"],
-                ["p50", "max", "worst p99 of 10 s", "count", "failed"],
-                systems=["get", "put", "scan"],
-                load_header="mixed load during",
-                system_header="request",
-            ),
-        ],
-        [Table(["stopping a node", "starting a node and catching up"])],
+    "large": Section(
+        [PHASES, MIXED_LOAD, Table(["stopping a node", "starting a node and catching up"])],
         ["Three nodes with a memory budget of {budget_mib} MiB each hold {data_mib} MiB of values in {keys} keys."],
         "**Passed:** no request failed, every key had its expected value, all replicas were equal, and memory stayed "
         "within the budget.",
+        page=[PHASES, replace(MIXED_LOAD, columns=["max", "failed"])],
     ),
-    "etcd-requests": Section(BESIDE_BASELINE, ["{clients} clients use {objects} objects of 2 KiB."]),
-    "etcd-list": Section(
-        BESIDE_BASELINE,
+    "etcd-requests": beside(BASELINE, ["throughput", "p99"], ["{clients} clients use {objects} objects of 2 KiB."]),
+    "etcd-list": beside(
+        BASELINE,
+        ["time", "p50"],
         [
             "{objects} objects of 4 KiB are listed in pages of 500, without and with {rate} puts per second to them.",
             "Single pages are measured among {lists} open lists. As many concurrent lists each read {list_percent} % "
             "of the objects.",
         ],
     ),
-    "etcd-events": Section(
-        BESIDE_BASELINE,
+    "etcd-events": beside(
+        BASELINE,
+        ["p50", "p99"],
         [
             "There are {watches} watches, and values have 2 KiB.",
             "Either each watch has its own prefix, at {rate} puts per second in all, or all share one prefix, at "
             "{shared_rate} puts per second.",
         ],
     ),
-    "etcd-bursts": Section(
-        BESIDE_BASELINE,
+    "etcd-bursts": beside(
+        BASELINE,
+        ["refused", "time", "longest put", "longest event delay"],
         [
             "{watches} watches of one key each resume after {missed} changes of other keys.",
             "Each deletion is one request, beside {rate} watched puts per second to other keys.",
@@ -383,14 +392,6 @@ SECTIONS = {
             "Of each value, {random_percent} % is random and the rest is zeros.",
             "The rounds have {rate} puts per second.",
             "{lists} concurrent lists each read {list_percent} % of the objects.",
-        ],
-    ),
-    "etcd-hour": Section(
-        BESIDE_BASELINE,
-        [
-            "For {minutes} minutes, {objects} objects of 2 KiB get {rate} updates per second, with a Compact every "
-            "{period_minutes} minutes.",
-            "kv's retention is two periods. The ranges are over the periods of this one run.",
         ],
     ),
     "etcd-stores": Section(
@@ -422,6 +423,14 @@ UNPUBLISHED = {
                 load_header="clients",
             ),
         ]
+    ),
+    "etcd-hour": Section(
+        BESIDE_BASELINE,
+        [
+            "For {minutes} minutes, {objects} objects of 2 KiB get {rate} updates per second, with a Compact every "
+            "{period_minutes} minutes.",
+            "kv's retention is two periods. The ranges are over the periods of this one run.",
+        ],
     ),
     "limits": Section([Table(["operations"], ["p50", "p99"], systems=["machine"], titles=LIMITS)]),
     # The comparison of two clusters in alternating rounds.
