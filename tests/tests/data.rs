@@ -10,6 +10,7 @@ mod recreated_keyspaces;
 mod redis_atomicity;
 mod redis_pipelines;
 mod redis_scans;
+mod redis_shards;
 mod redis_values;
 mod retention;
 mod routing;

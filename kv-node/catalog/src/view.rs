@@ -303,7 +303,14 @@ impl CatalogView {
     /// All shards of a keyspace, in key order.
     #[must_use]
     pub fn shards_of(&self, keyspace: KeyspaceId) -> Vec<Arc<ShardInfo>> {
-        self.by_start.values().filter(|info| info.keyspace() == keyspace).map(Arc::clone).collect()
+        self.shards_in_order(keyspace).map(Arc::clone).collect()
+    }
+
+    /// Like [`Self::shards_of`], without allocating.
+    pub fn shards_in_order(&self, keyspace: KeyspaceId) -> impl Iterator<Item = &Arc<ShardInfo>> {
+        let start = keyspace.0.to_be_bytes();
+        let from_start = self.by_start.range::<[u8], _>((Bound::Included(&start[..]), Bound::Unbounded));
+        from_start.map(|(_, info)| info).take_while(move |info| info.keyspace() == keyspace)
     }
 
     /// All shards, by id.

@@ -239,6 +239,9 @@ impl Subscribers {
             if may_hear && !client.is_killed() {
                 client.push(&mut state, items);
                 count += 1;
+            } else if !may_hear && state.caller.identity().is_err() {
+                // The subscriber sends nothing that could be refused, so only a disconnect makes it log in again.
+                client.kill();
             }
         }
         count

@@ -11,6 +11,7 @@
 //! Not here: parsing requests (`request`); the ordering rules (`pipeline`).
 
 mod begin;
+mod routing;
 mod caching;
 mod count;
 mod ordering;

@@ -119,8 +119,18 @@ pub trait Node: Send + Sync {
     }
 
     /// Returns a queue whose jobs commit together across shards, or `None` if that is not possible, for example because
-    /// the database has too many shards.
+    /// the node does not trust its clock.
     fn cross_shard_queue(&self, database: u32) -> Option<ShardQueueId>;
+
+    /// Returns whether the cross-shard queue can read all shards of a database from this node's own replicas.
+    fn reads_all_shards(&self, _database: u32) -> bool {
+        false
+    }
+
+    /// Returns the queue for a write with keys in these slots, if such writes have recently conflicted.
+    fn contended_queue(&self, _database: u32, _slots: &mut dyn Iterator<Item = Slot>) -> Option<ShardQueueId> {
+        None
+    }
 
     /// Evaluates and commits a job at most once, or evaluates several jobs of one connection that only read. A job may
     /// access any key of its database, regardless of its queue.

@@ -78,6 +78,20 @@ impl Pipeline {
         self.switches.is_some_and(|(_, count)| count >= SWITCHES_MAX)
     }
 
+    /// Returns whether no job has started since the client last waited for its replies.
+    pub(crate) fn is_new(&self) -> bool {
+        self.switches.is_none()
+    }
+
+    /// Makes a new pipeline scattered at once, if the queues of the jobs that follow its `first` show that it will be.
+    pub(crate) fn expect(&mut self, first: ShardQueueId, following: impl Iterator<Item = ShardQueueId>) {
+        let mut last = first;
+        let mut switches = following.filter(|next| std::mem::replace(&mut last, *next).shard != next.shard);
+        if switches.nth(SWITCHES_MAX - 1).is_some() {
+            self.switches = Some((first, SWITCHES_MAX));
+        }
+    }
+
     /// Records that the client has sent no further command.
     pub(crate) fn rest(&mut self) {
         self.switches.take_if(|_| self.open == 0);

@@ -104,6 +104,14 @@ impl Decoder {
         self.buffer.is_empty() && self.missing == 0
     }
 
+    /// Parses copies of the requests in the next `bytes` of the input, which must start between two requests.
+    pub(crate) fn peek(&self, bytes: usize) -> impl Iterator<Item = Vec<Bytes>> + use<> {
+        let mut copy = Self { buffer: self.buffer.get(..bytes).unwrap_or(&self.buffer).into(), ..Self::default() };
+        std::iter::from_fn(move || {
+            if let Decoded::Request(request) = copy.next(&|| true)? { Some(request.words) } else { None }
+        })
+    }
+
     /// Returns whether the unparsed input has the word MULTI.
     pub(crate) fn may_hold_transaction(&self) -> bool {
         [b"\nmulti\r", b"\nMULTI\r"].iter().any(|word| memchr::memmem::find(&self.buffer, *word).is_some())

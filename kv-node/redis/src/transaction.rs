@@ -57,7 +57,11 @@ impl Transaction {
 
     pub(crate) fn first_key(&self) -> Option<&Bytes> {
         let named = self.queued.iter().flatten().find_map(|(command, words)| command.spec.keys.first(words));
-        named.or(self.watched.keys().next().map(|(_, key)| key))
+        named.or(self.watched_keys().next())
+    }
+
+    pub(crate) fn watched_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.watched.keys().map(|(_, key)| key)
     }
 
     /// Returns the queued commands that `command` would run: none, unless it is EXEC.

@@ -2,6 +2,7 @@
 //! correctness does not depend on them.
 
 pub mod redis_rounds;
+pub mod contended_slots;
 pub mod retry_queue;
 pub mod reservations;
 pub mod coordinator_queue;

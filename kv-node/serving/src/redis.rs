@@ -33,6 +33,7 @@ mod large_messages;
 mod large_rounds;
 mod peer_stream;
 mod queues;
+mod slots;
 mod tasks;
 
 use std::sync::{Arc, OnceLock};

@@ -22,6 +22,7 @@ use super::error::DataError;
 use super::keys;
 use super::layout::areas::Areas;
 use super::layout::parts::RowKind;
+use super::observed_writes::ObservedWrites;
 use super::options::Table;
 use super::replica_state::{LocalReplicaState, Progress};
 use super::row_cache::CacheTicket;
@@ -74,6 +75,13 @@ impl ReadView {
             drains_buffer: true,
             cancellation: None,
         }
+    }
+
+    /// Returns a new view, and the keys that the replica writes after it.
+    #[must_use]
+    pub fn observe_writes(self) -> (Self, ObservedWrites) {
+        let _no_write = self.replica_state.absences.lock();
+        (Self::new(self.store, Arc::clone(&self.replica_state)), self.replica_state.observers.add())
     }
 
     /// Evaluates expiry at `now` even if the log has not reached that time. For stale reads, whose replica may be

@@ -32,6 +32,7 @@ use super::layout::areas::Areas;
 use super::layout::extents::{Extents, Journal};
 use super::leased::LeaseIndex;
 use super::mvcc::pinned_snapshots::PinnedSnapshots;
+use super::observed_writes::WriteObservers;
 use super::options::Table;
 use super::row_cache::CacheGate;
 use super::rows::{self, AppliedRow, BirthRow, LogIdRow, MembershipRow, RecordRow, SplitEntryRow, damaged};
@@ -178,6 +179,7 @@ pub(crate) struct LocalReplicaState {
     /// The locks of unresolved transactions.
     pub(crate) locks: Arc<Locks>,
     pub(crate) absences: Absences,
+    pub(crate) observers: WriteObservers,
     /// Applied changes that are not yet in RocksDB.
     pub(crate) write_buffer: WriteBuffer,
     /// Deletions of keys that were written to RocksDB since the replica was opened.
@@ -216,6 +218,7 @@ impl LocalReplicaState {
             leased: Arc::default(),
             locks: Arc::default(),
             absences: Absences::default(),
+            observers: WriteObservers::default(),
             write_buffer: WriteBuffer::default(),
             deletions: AtomicU64::new(0),
             bytes_per_copy: AtomicU64::new(0),
@@ -352,6 +355,7 @@ impl LocalReplicaState {
     pub(crate) fn publish_new_contents(&self, progress: Arc<Progress>) {
         let mut absences = self.absences.lock();
         absences.forget_all();
+        self.observers.record_unknown();
         self.publish(progress);
     }
 

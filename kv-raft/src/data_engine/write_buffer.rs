@@ -181,6 +181,11 @@ impl ChunkWrites {
         self.latest.iter().filter(|row| row.row().is_some()).filter_map(|row| row.key().get(keys::ID_BYTES..))
     }
 
+    /// Returns the encoded keys that get a value or lose it.
+    pub(crate) fn written_keys(&self) -> impl Iterator<Item = &[u8]> + Clone {
+        self.latest.iter().filter_map(|row| row.key().get(keys::ID_BYTES..))
+    }
+
     /// Records a written key if it is a lease or attached to one.
     pub(crate) fn note_leased(&mut self, key: &[u8], ends: Lifetime) {
         if ends.marked() == Some(LEASED) {

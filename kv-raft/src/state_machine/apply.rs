@@ -391,6 +391,11 @@ impl Core {
         let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends, commits_staged, revisions));
         let absences = replica_state.absences.lock();
         absences.forget(store.absences(), changed.put_keys().chain(deleted_keys));
+        if deleted_ranges.is_empty() {
+            replica_state.observers.record(changed.written_keys());
+        } else {
+            replica_state.observers.record_unknown();
+        }
         replica_state.raise_floor(progress.safepoint);
         let progress = if values.is_large() || !deleted_ranges.is_empty() {
             let ranges = &mut deleted_ranges;

@@ -1,13 +1,12 @@
-//! Starts a parsed Redis request: determines which earlier commands it must wait for, checks permissions, and
-//! dispatches it.
+//! Starts a parsed Redis request once the earlier commands allow it: checks permissions, and dispatches it.
+//!
+//! Not here: choosing its queue (`routing`).
 
-use std::collections::BTreeSet;
-use std::iter::once;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use kv_proto::slot::{SLOTS, Slot};
+use kv_proto::slot::Slot;
 use kv_resp::Reply;
 use kv_values::round::Lookups;
 use kv_values::spec::Effect;
@@ -85,7 +84,12 @@ impl Connection {
             }
         };
         let is_queued = self.transaction.queued().is_some() && !command.run.acts_in_transaction();
-        let dependency = if is_queued { Dependency::Free } else { self.dependency(command, &request.words) };
+        let dependency = if is_queued {
+            Dependency::Free
+        } else {
+            self.look_ahead(command, &request.words);
+            self.dependency(command, &request.words)
+        };
         let bytes =
             request.frame.len() + if matches!(command.run, Handler::Exec) { self.transaction.bytes() } else { 0 };
         // Backpressure: deep pipelines wait in their sockets instead of filling the shard queues.
@@ -152,73 +156,6 @@ impl Connection {
         }
         self.pipeline.begin(request.dependency, request.bytes);
         self.in_flight.push_back(request);
-    }
-
-    fn dependency(&self, command: &Command, words: &[Bytes]) -> Dependency {
-        match command.run {
-            // The versions from a pending WATCH must arrive before they are used or cleared.
-            Handler::Exec | Handler::Discard | Handler::Unwatch if self.watches > 0 => Dependency::Alone,
-            Handler::Quick(_) | Handler::Multi | Handler::Discard | Handler::Unwatch => Dependency::Free,
-            Handler::Exec if self.transaction.is_plain() => {
-                let only_reads =
-                    self.transaction.run_by(command).all(|(queued, _)| queued.spec.effect == Effect::Reads);
-                let keys = self.transaction.run_by(command).flat_map(|(queued, words)| queued.spec.keys.iter(words));
-                let queue_id = self.detour(keys).unwrap_or_else(|| self.queue_id(self.transaction.first_key()));
-                self.pipeline.dependency(queue_id, only_reads)
-            }
-            Handler::Job | Handler::Watch if self.is_plain(command, words) => {
-                if words.len() > 2
-                    && let Some(queue_id) = self.detour(command.spec.keys.iter(words))
-                {
-                    return self.pipeline.dependency(queue_id, command.spec.effect == Effect::Reads);
-                }
-                if let Some(queue_id) = self.group_queue(command, words) {
-                    return Dependency::Job(queue_id);
-                }
-                // A script reads one key at a time, which is fast only on the leader of its keys.
-                let is_scattered = self.pipeline.is_scattered() && command.spec.effect != Effect::Script;
-                let across = is_scattered.then(|| self.session.shared.node.cross_shard_queue(self.settings.database));
-                let queue_id = across.flatten().unwrap_or_else(|| self.queue_id(command.spec.keys.first(words)));
-                self.pipeline.dependency(queue_id, command.spec.effect == Effect::Reads)
-            }
-            Handler::Publish => Dependency::Message,
-            Handler::Job
-            | Handler::Watch
-            | Handler::Exec
-            | Handler::Now(_)
-            | Handler::Later(_)
-            | Handler::Reset
-            | Handler::Quit => Dependency::Alone,
-        }
-    }
-
-    /// Returns the cross-shard queue for a job whose later keys are in a shard without a leader. In the queue of its first
-    /// key, the job would hold up the commands that need only that shard.
-    fn detour<'k>(&self, mut keys: impl Iterator<Item = &'k Bytes>) -> Option<ShardQueueId> {
-        let first = keys.next()?;
-        let second = keys.next()?;
-        let shared = &self.session.shared;
-        let shard_of = |key| shared.queue_id(self.settings.database, Some(key)).shard.id();
-        let own = shard_of(first)?;
-        if shared.node.slots_of(own) == (0..SLOTS) {
-            return None;
-        }
-        let others: BTreeSet<_> = once(second).chain(keys).filter_map(shard_of).filter(|shard| *shard != own).collect();
-        let is_blocked = others.into_iter().any(|shard| shared.node.is_leaderless(shard));
-        is_blocked.then(|| shared.node.cross_shard_queue(self.settings.database)).flatten()
-    }
-
-    /// Returns whether the command is a single job in a shard queue, with no special handling.
-    fn is_plain(&self, command: &Command, words: &[Bytes]) -> bool {
-        let effect = command.spec.effect;
-        !effect.blocks()
-            && effect != Effect::Scans
-            && commands::special_handler(&self.session, command, words).is_none()
-    }
-
-    fn queue_id(&self, key: Option<&Bytes>) -> ShardQueueId {
-        let before = self.pipeline.queue_id().filter(|_| key.is_none());
-        before.unwrap_or_else(|| self.session.shared.queue_id(self.settings.database, key))
     }
 
     fn permit(&self, command: &Command, is_queued: bool) -> Result<()> {

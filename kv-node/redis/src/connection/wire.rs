@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, BytesMut};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use kv_memory::Class;
 use kv_resp::{Protocol, Reply};
 use kv_values::limits::LARGE_REQUEST_BYTES;
@@ -222,6 +222,11 @@ impl Wire {
     /// Returns whether a part of a further request has arrived.
     pub(super) fn has_input(&self) -> bool {
         !self.input.is_empty()
+    }
+
+    /// Returns the words of the requests in the next `bytes` of the input, without taking them.
+    pub(super) fn peek(&self, bytes: usize) -> impl Iterator<Item = Vec<Bytes>> + use<> {
+        self.input.peek(bytes)
     }
 
     pub(super) fn may_hold_transaction(&self) -> bool {

@@ -75,6 +75,8 @@ async fn messages_reach_only_permitted_subscribers() {
     let publications = vec![Default::default()];
     let request = kv_proto::pb::redis::v1::RelayRequest { publications, ..Default::default() };
     assert_eq!(cluster.frontends[0].handle_relay(request).await.receivers, [0]);
+    // Without a disconnect, they would never learn that they must log in again.
+    some.expect("closed").await;
 }
 
 #[tokio::test]

@@ -25,7 +25,13 @@ async fn a_group_ends_at_any_other_request_and_at_another_shard() {
         ("GET b; GET {b}limited; GET b; GET b; GET {b}limited", "1; ..limit..; 1; 1; ..limit..", &[1, 2]),
         ("GET b; GET b; MULTI; GET b; EXEC; GET b", "1; 1; OK; QUEUED; [1]; 1", &[2, 1, 1]),
         ("GET b; GET b; WATCH b; GET b; UNWATCH", "1; 1; OK; 1; OK", &[2, 1, 1]),
-        ("GET b; GET a; GET b; GET a; GET a; GET b; GET a", "1; 22; 1; 22; 22; 1; 22", &[1, 1, 1, 1, 3]),
+        ("GET b; GET a; GET b; GET a; GET a; GET b; GET a", "1; 22; 1; 22; 22; 1; 22", &[7]),
+        ("GET b; GET a; GET b; GET b", "1; 22; 1; 1", &[1, 1, 2]),
+        (
+            "GET b; PING; GET a; GET b; PING; GET a; GET a; GET b; GET a",
+            "1; PONG; 22; 1; PONG; 22; 22; 1; 22",
+            &[1, 1, 1, 1, 3],
+        ),
         ("GET b; GET b; INCR b; GET b", "1; 1; 2; 2", &[2, 1, 1]),
     ] {
         assert_eq!(submissions(&cluster, &mut client, commands, replies).await, expected, "{commands}");

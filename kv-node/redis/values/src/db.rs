@@ -68,8 +68,8 @@ pub struct Context {
     /// The database's tenant has used up its space quota. The receiving node refuses the commands that need storage,
     /// but cannot know those of a script.
     pub is_tenant_full: bool,
-    /// Only the first job is evaluated.
-    pub takes_one: bool,
+    /// Only this many jobs are evaluated, and at least one.
+    pub jobs_max: Option<usize>,
     /// A job that flushes the database gets a round of its own, so that other jobs do not share its conflicts.
     pub isolates_flush: bool,
     /// A job that flushes the database fails, because it has conflicted for so long that other jobs would time out.

@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 use kv_proto::pb::redis::v1::{self as pb, Job, Publication, ScanCost, Wait};
+use kv_proto::slot::Slot;
 use kv_resp::Reply;
 
 pub use self::deduplication::{
@@ -83,11 +84,14 @@ pub struct JobResponse {
     pub scans: Vec<ScanCost>,
     /// The job's hits and misses. A stored response has none.
     pub lookups: Lookups,
+    /// The slot of a key that another writer changed during the job's round, so that the round was repeated.
+    pub contended_slot: Option<Slot>,
 }
 
 impl From<Reply> for JobResponse {
     fn from(reply: Reply) -> Self {
-        Self { reply, publications: Vec::new(), wait: None, scans: Vec::new(), lookups: Lookups::default() }
+        let (publications, wait, scans, lookups, contended_slot) = Default::default();
+        Self { reply, publications, wait, scans, lookups, contended_slot }
     }
 }
 
@@ -95,22 +99,30 @@ impl JobResponse {
     /// Converts a response to its protobuf form. `None` represents a job that was not evaluated.
     #[must_use]
     pub fn to_pb(answer: Option<Self>) -> pb::Answer {
-        let sent = |Self { reply, publications, wait, scans, lookups }| pb::Answer {
+        let sent = |Self { reply, publications, wait, scans, lookups, contended_slot }| pb::Answer {
             reply: Some(reply.into()),
             publications,
             wait: wait.map(|wait| *wait),
             scans,
             hits: lookups.hits,
             misses: lookups.misses,
+            contended_slot: contended_slot.map(|slot| slot.get().into()),
         };
         answer.map(sent).unwrap_or_default()
     }
 
     /// Converts a response from its protobuf form. Returns `None` for a job that was not evaluated.
     #[must_use]
-    pub fn from_pb(pb::Answer { reply, publications, wait, scans, hits, misses }: pb::Answer) -> Option<Self> {
-        let wait = wait.map(Box::new);
-        Some(Self { reply: reply?.into(), publications, wait, scans, lookups: Lookups { hits, misses } })
+    pub fn from_pb(answer: pb::Answer) -> Option<Self> {
+        let pb::Answer { reply, publications, wait, scans, hits, misses, contended_slot } = answer;
+        Some(Self {
+            reply: reply?.into(),
+            publications,
+            wait: wait.map(Box::new),
+            scans,
+            lookups: Lookups { hits, misses },
+            contended_slot: contended_slot.and_then(|slot| Slot::new(slot.try_into().ok()?)),
+        })
     }
 }
 
@@ -177,6 +189,11 @@ pub fn declared_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
     job.commands.iter().filter_map(|pb::Command { words }| Some(find(words).ok()?.keys.iter(words))).flatten()
 }
 
+/// Returns the slots of the keys that a job names or watches.
+pub fn slots(job: &Job) -> impl Iterator<Item = Slot> {
+    declared_keys(job).chain(job.watched.iter().map(|watched| &watched.key)).map(|key| Slot::of(key))
+}
+
 /// Returns whether a job may read or change the values of keys that it does not name.
 #[must_use]
 pub fn may_have_undeclared_keys(job: &Job) -> bool {
@@ -224,8 +241,9 @@ pub fn evaluate_guarded(
     guard: Guard<'_>,
 ) -> Result<ExecutionRound> {
     let job_batches: &[&JobBatch] = &job_batches.iter().map(Borrow::borrow).collect::<Vec<_>>();
-    rows.prefetch(&mut job_batches.iter().flat_map(|job_batch| &job_batch.jobs).flat_map(read_keys).map(head_key));
-    let mut plan = Plan { jobs_max: if context.takes_one { 1 } else { usize::MAX }, refusal: None };
+    let mut plan = Plan { jobs_max: context.jobs_max.map_or(usize::MAX, |jobs| jobs.max(1)), refusal: None };
+    let jobs = job_batches.iter().flat_map(|job_batch| &job_batch.jobs).take(plan.jobs_max);
+    rows.prefetch(&mut jobs.flat_map(read_keys).map(head_key));
     let mut evidence = Vec::new();
     loop {
         let (taken, mut round) = match attempt(job_batches, rows, context, &plan, guard)? {
@@ -409,8 +427,14 @@ fn run(db: &mut Db, job: &Job) -> JobResult {
     let effects = db.end_job();
     let blocks = || !job.is_transaction && self::effects(job).any(Effect::blocks);
     let wait = effects.wait.filter(|_| blocks());
-    let answer =
-        JobResponse { reply, publications: effects.publications, wait, scans: effects.scans, lookups: effects.lookups };
+    let answer = JobResponse {
+        reply,
+        publications: effects.publications,
+        wait,
+        scans: effects.scans,
+        lookups: effects.lookups,
+        contended_slot: None,
+    };
     (effects.fault.map_or(Ok(answer), Err), effects.wrote)
 }
 

@@ -4,8 +4,10 @@
 //! Not here: finding the leader, and resending job batches (`submit`).
 
 mod reads;
+mod cross_shard_reads;
 mod serial_reads;
 mod rounds;
+mod shard_limit;
 mod validation;
 mod threads;
 pub(super) mod rows;

@@ -15,8 +15,7 @@ use kv_node_state::cluster::peers::STATUS_TIMEOUT;
 use kv_node_state::node::status::{Process, resident_bytes};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{KeyspaceId, NodeId, ShardId};
-use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
-use kv_proto::limits::TRANSACTION_SHARDS_MAX;
+use kv_proto::keys::SLOT_PREFIX_BYTES;
 use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse};
 use kv_proto::pb::v1::watch_response::Response as WatchMessage;
@@ -35,6 +34,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::slots::{first_slot, slots_of};
 use super::{COMMAND_TIMEOUT, LARGE_REQUESTS_FACTOR, Redis, announced_version, availability};
 use crate::serve::Requester;
 use crate::watch::stream::run;
@@ -113,16 +113,6 @@ impl Redis {
     }
 }
 
-/// Returns the first slot that starts in a shard. A slot that spans a split belongs to the first of its shards.
-fn first_slot(shard: &ShardInfo) -> u16 {
-    first_slot_from(shard.range.start()).unwrap_or(0)
-}
-
-/// Returns the first slot that starts at or after an encoded key, or `None` if the key is a bound of its keyspace.
-fn first_slot_from(bound: &[u8]) -> Option<u16> {
-    keys::slot_of(bound).map(|slot| slot.get() + u16::from(bound.len() > SLOT_PREFIX_BYTES))
-}
-
 #[tonic::async_trait]
 impl Node for NodeAdapter {
     fn queue_id(&self, database: u32, slot: Slot) -> ShardQueueId {
@@ -132,10 +122,10 @@ impl Node for NodeAdapter {
 
     fn slots_of(&self, shard: ShardId) -> Range<u16> {
         let view = self.redis.shared().view.load();
-        view.shard(shard).map_or(0..0, |shard| first_slot(shard)..first_slot_from(shard.range.end()).unwrap_or(SLOTS))
+        view.shard(shard).map_or(0..0, |shard| slots_of(shard))
     }
 
-    /// The cross-shard queue has no shard, so its rounds run on this node and read each key by a request.
+    /// The cross-shard queue has no shard, so its rounds run on this node.
     ///
     /// Those rounds count TTLs from this node's time. Unless the wall clock is confirmed and no shard is known to be
     /// ahead of it, the jobs go to the leaders instead.
@@ -146,9 +136,18 @@ impl Node for NodeAdapter {
         {
             return None;
         }
-        let view = self.redis.shared().view.load();
-        let shards = view.shards_of(KeyspaceId(view.keyspace(self.names.get(database as usize)?)?.keyspace_id));
-        (shards.len() <= TRANSACTION_SHARDS_MAX).then_some(ShardQueueId::new(database, QueueShard::CrossShard))
+        shared.view.load().keyspace(self.names.get(database as usize)?)?;
+        Some(ShardQueueId::new(database, QueueShard::CrossShard))
+    }
+
+    fn reads_all_shards(&self, database: u32) -> bool {
+        let (view, locator) = (self.redis.shared().view.load(), &self.redis.shared().locator);
+        let mut shards = view.shards_in_order(KeyspaceId(view.redis_keyspace(database).id));
+        shards.all(|shard| locator.current_replica(shard.id()).is_some() && !locator.lacks_leader(shard))
+    }
+
+    fn contended_queue(&self, database: u32, slots: &mut dyn Iterator<Item = Slot>) -> Option<ShardQueueId> {
+        self.redis.submitter.contended_queue(database, slots)
     }
 
     fn submit(&self, queue_id: ShardQueueId, jobs: Vec<Job>) -> PendingJobs {

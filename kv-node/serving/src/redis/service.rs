@@ -35,7 +35,7 @@ use kv_values::commands::find;
 use kv_values::errors::CommandError;
 use kv_values::limits::{ENTRY_BYTES_MAX, LARGE_REQUEST_BYTES, REQUEST_BYTES_MAX};
 use kv_values::round::{
-    JOB_BATCH_LIFETIME_MS, JobBatch, JobResponse, REPLY_RETENTION_MS, job_batch_name, may_write, only_scans,
+    self, JOB_BATCH_LIFETIME_MS, JobBatch, JobResponse, REPLY_RETENTION_MS, job_batch_name, may_write, only_scans,
     publication_claim, publication_claim_key,
 };
 use kv_values::rows::DATABASES;
@@ -164,7 +164,11 @@ impl Api {
         } else {
             redis.shard(database, slot).map_or(QueueShard::NewDatabase, QueueShard::Shard)
         };
-        let queue_id = ShardQueueId::new(database, shard);
+        let mut queue_id = ShardQueueId::new(database, shard);
+        let slots = || job_batch.jobs.iter().flat_map(round::slots);
+        if writes && slots().any(|other| other != slot) {
+            queue_id = redis.submitter.contended_queue(database, slots()).unwrap_or(queue_id);
+        }
         let job_batch = Arc::new(job_batch);
         let mut charge = redis.memory().charge(Class::Responses, owner);
         loop {

@@ -7,6 +7,7 @@ mod job_batches;
 mod peer_groups;
 mod progress;
 mod observations;
+mod executors;
 mod deliver;
 
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use kv_proto::errors::{Outcome, ServiceError};
 use kv_raft::grouping::Grouping;
 use kv_redis::node::ShardQueueId;
 use kv_values::limits::LARGE_REQUEST_BYTES;
+use parking_lot::Mutex;
 
 pub(super) use self::deliver::slot_of;
 use self::job_batches::QueuedJobs;
@@ -30,6 +32,7 @@ use super::peer_stream::ReplyInbox;
 use super::queues::Queues;
 use super::tasks::Tasks;
 use super::{LARGE_REQUESTS_FACTOR, check_size};
+use crate::contention::contended_slots::ContendedSlots;
 use crate::peer_streams::PeerStreams;
 use crate::serve::Server;
 
@@ -49,6 +52,7 @@ pub(super) struct Submitter {
     /// Carries the job batches that other nodes evaluate.
     streams: PeerStreams<ReplyInbox>,
     peer_groups: PeerGroups,
+    contended: Mutex<ContendedSlots>,
     /// The size of the unfinished jobs of Redis connections. It only signals congestion, because the connections are
     /// charged for their requests.
     queued_bytes: Arc<AtomicUsize>,
@@ -66,6 +70,7 @@ impl Submitter {
             jobs: Queues::default(),
             streams,
             peer_groups: PeerGroups::default(),
+            contended: Mutex::default(),
             queued_bytes: Arc::default(),
             request_bytes,
             tasks,

@@ -4,7 +4,8 @@
 //! is, because pages that do not belong to its head are detected. Any other job is valid if nothing was applied while
 //! its rows were read.
 //!
-//! Invariants: once a job is deferred, so are all later jobs of its connection.
+//! Invariants: once a job is deferred, so are all later jobs of its connection. They also are after a job that
+//! was ahead of the other rows, because they could return an older state than it did.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -28,12 +29,17 @@ const GETS_PER_CLOCK_READING: usize = 8;
 
 /// Rows that are current at the time at which each is read.
 pub trait CurrentRows: Rows {
-    /// Returns a number that grows before any change becomes readable.
+    /// Returns a number that stays the same while all rows that are read belong to one state.
     fn generation(&self) -> u64;
 
     /// Returns a Unix time in milliseconds that is not before any readable change. Until the next call, reading a row
     /// that was written after that time fails with [`CommandError::Torn`].
     fn advance_time(&self) -> u64;
+
+    /// Returns whether a row that was read since the last call may be newer than rows that are read later.
+    fn take_is_ahead(&self) -> bool {
+        false
+    }
 }
 
 /// Evaluates a prefix of the jobs, which must only read. `None` defers a job to an execution round: it needs a row
@@ -55,6 +61,9 @@ pub fn evaluate_reads(
         match &answer {
             Some(answer) => reply_bytes += answer.reply.bytes(),
             None => _ = deferred.insert(job.connection),
+        }
+        if reader.rows.take_is_ahead() {
+            deferred.insert(job.connection);
         }
         answers.push(answer);
         let reads_clock = key.is_none() || answers.len().is_multiple_of(GETS_PER_CLOCK_READING);

@@ -7,9 +7,11 @@
 //!
 //! Invariants: a read sees every write that was acknowledged, or seen by another read, before it began.
 //!
-//! Not here: when a job's reads are consistent with each other (kv-values, `round::reads`).
+//! Not here: when a job's reads are consistent with each other (kv-values, `round::reads`); the first attempt of the
+//! cross-shard queue (`cross_shard_reads`).
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,11 +20,12 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use kv_node_state::errors::deadline;
 use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::pb::redis::v1::Job;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::ReadMode;
-use kv_redis::node::ShardQueueId;
+use kv_redis::node::{QueueShard, ShardQueueId};
 use kv_values::errors::{CommandError, Result};
-use kv_values::round::{CurrentRows, JobBatch, evaluate_reads, is_fast, read_keys};
+use kv_values::round::{CurrentRows, JobBatch, JobResponse, evaluate_reads, is_fast, read_keys};
 use kv_values::rows::{Among, Position, Row, Rows, head_key};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -81,6 +84,15 @@ impl CurrentRows for LeaderRows {
     }
 }
 
+/// Returns the indexes of the unanswered jobs that need a round. With `skips_advanced`, a connection that got an answer
+/// sends its other jobs again instead, because they may only have followed a job that met a write.
+fn jobs_for_round(jobs: &[Job], answers: &[Option<JobResponse>], skips_advanced: bool) -> Vec<usize> {
+    let answered = || jobs.iter().zip(answers).map(|(job, answer)| (job.connection, answer.is_some()));
+    let advanced: BTreeSet<_> = answered().filter(|(_, is_answered)| skips_advanced && *is_answered).collect();
+    let needs_round = |(connection, is_answered): (_, bool)| !is_answered && !advanced.contains(&(connection, true));
+    answered().enumerate().filter(|(_, job)| needs_round(*job)).map(|(index, _)| index).collect()
+}
+
 impl Executor {
     /// Evaluates a job batch that only reads.
     pub(super) async fn read(
@@ -89,14 +101,26 @@ impl Executor {
         job_batch: Arc<JobBatch>,
         until: Instant,
     ) -> JobResponses {
-        let mut answers = self.read_locally(queue_id, &job_batch, until).boxed().await?;
-        let deferred = job_batch.jobs.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
+        let is_cross_shard = queue_id.shard == QueueShard::CrossShard;
+        let mut answers = if is_cross_shard {
+            self.read_replicas(queue_id, &job_batch, until).boxed().await?
+        } else {
+            self.read_locally(queue_id, &job_batch, until).boxed().await?
+        };
+        let deferred = if answers.iter().all(Option::is_some) {
+            Vec::new()
+        } else {
+            jobs_for_round(&job_batch.jobs, &answers, is_cross_shard)
+        };
+        let jobs = deferred.iter().filter_map(|index| job_batch.jobs.get(*index)).cloned().collect();
         // Reads may be repeated, so the batch needs no name.
-        let deferred =
-            Arc::new(JobBatch { jobs: deferred.map(|(job, _)| job.clone()).collect(), ..JobBatch::default() });
-        if !deferred.jobs.is_empty() {
-            let later = self.read_in_round(queue_id, deferred, until).boxed().await?;
-            answers.iter_mut().filter(|answer| answer.is_none()).zip(later).for_each(|(answer, later)| *answer = later);
+        if !deferred.is_empty() {
+            let later = self.read_in_round(queue_id, Arc::new(JobBatch { jobs, ..JobBatch::default() }), until);
+            for (index, later) in deferred.into_iter().zip(later.boxed().await?) {
+                if let Some(answer) = answers.get_mut(index) {
+                    *answer = later;
+                }
+            }
         }
         answers.resize(job_batch.jobs.len(), None);
         Ok(answers)
@@ -171,5 +195,21 @@ impl Executor {
             self.count_round(answers.iter());
         }
         Ok(answers)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_resp::Reply;
+
+    use super::*;
+
+    #[test]
+    fn only_a_connection_without_an_answer_needs_a_round_if_others_may_try_again() {
+        let jobs = [1, 1, 2, 2, 3].map(|connection| Job { connection, ..Job::default() });
+        // The last job was not evaluated at all.
+        let answers = [Some(Reply::OK.into()), None, None, None];
+        assert_eq!(jobs_for_round(&jobs, &answers, true), [2, 3]);
+        assert_eq!(jobs_for_round(&jobs, &answers, false), [1, 2, 3]);
     }
 }

@@ -35,11 +35,12 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::rows::{LocalReplica, RowReader};
+use super::shard_limit::jobs_within_shard_limit;
 use super::threads::guard;
 use super::validation::{RowSources, validate, validate_absences};
 use super::{Executor, JobResponses};
 use crate::contention::redis_rounds::{AttemptPlan, JobDeadline, RetryStep, RoundFailure, RoundRetry, WriteMode};
-use crate::redis::database::Database;
+use crate::redis::database::{Conflict, Database};
 use crate::redis::{COMMAND_TIMEOUT, stopping, unknown};
 
 /// The most job batches in one round.
@@ -188,6 +189,10 @@ impl Executor {
                     panic_failpoint!("redis.committed", job_batches);
                     self.count_round(round.answers.iter().flatten());
                     self.publish(take_events_of_reads(&job_batches, &mut round.answers));
+                    if let Some(slot) = database.contended_slot {
+                        let firsts = round.answers.iter_mut().filter_map(|answers| answers.first_mut()?.as_mut());
+                        firsts.for_each(|answer| answer.contended_slot = Some(slot));
+                    }
                     return Ok(round.answers);
                 }
                 Err(failure) => failure,
@@ -228,6 +233,7 @@ impl Executor {
         let mut context = self.context(queue_id, database);
         apply_plan(plan, &mut context, database);
         let jobs = || job_batches.iter().flat_map(|job_batch| &job_batch.jobs);
+        context.jobs_max = if plan.takes_one { Some(1) } else { jobs_within_shard_limit(queue_id, database, jobs()) };
         let wants_snapshot = plan.prefers_snapshot && jobs().all(round::only_reads);
         let pinned = if wants_snapshot { database.take_snapshot().await } else { None };
         let snapshot = pinned.as_ref().map(|pinned| pinned.at);
@@ -294,14 +300,20 @@ impl Executor {
     async fn commit_round(
         &self,
         queue_id: ShardQueueId,
-        database: &Database,
+        database: &mut Database,
         batch: Batch,
     ) -> Result<bool, RoundFailure> {
         let values = written_values(&batch);
         let heads =
             batch.edits.iter().filter_map(|edit| HeadDeadlines::of(&edit.key, edit.value.as_ref()?, edit.expires));
         let heads: Vec<_> = heads.collect();
-        let Some(Timestamp(version)) = database.commit(batch).await.map_err(refused)? else { return Ok(false) };
+        let version = match database.commit_or_conflict(batch).await.map_err(refused)? {
+            Ok(Timestamp(version)) => version,
+            Err(Conflict { slot }) => {
+                database.contended_slot = slot.or(database.contended_slot);
+                return Ok(false);
+            }
+        };
         if !(values.is_empty() && heads.is_empty()) {
             heads.into_iter().for_each(|head| self.server.redis_deadlines().add(queue_id.database, head, version));
             let mut written = self.written_values.lock();
@@ -320,7 +332,6 @@ fn apply_plan(plan: &AttemptPlan, context: &mut Context, database: &mut Database
         context.refusal = Some(reply.clone());
     }
     context.allows_removal = matches!(plan.writes, WriteMode::OnlyRemovals(_));
-    context.takes_one = plan.takes_one;
     context.is_last_try = plan.is_last_try;
     context.isolates_flush = plan.conflicts > 0 && !context.lacks_fences;
     // The other half of the time is for the jobs that wait behind the flush.

@@ -36,6 +36,7 @@ use crate::redis::database::{check_current, check_level};
 use crate::redis::execute::JobResponses;
 use crate::redis::large_messages::{self, LargeMessages};
 use crate::redis::peer_stream::{CHUNK_BYTES, ReplyInbox};
+use crate::redis::slots::slots_of;
 use crate::redis::{LARGE_JOB_TIMEOUT, job_batch_expiry, unknown};
 
 /// The delay after a failure that no change of leader explains.
@@ -54,6 +55,12 @@ pub(super) enum Withdrawn {
 /// Returns the slot that determines where a job batch is evaluated and where its responses are stored.
 pub(in crate::redis) fn slot_of(job_batch: &JobBatch) -> Slot {
     Slot::of(job_batch.jobs.iter().find_map(first_key).map_or(&[][..], |key| key))
+}
+
+/// Returns a slot of the shard that evaluates a job batch, so that its leader can look up stored responses locally.
+fn slot_in(shard: &ShardInfo, job_batch: &JobBatch) -> Slot {
+    let (own, slots) = (slot_of(job_batch), slots_of(shard));
+    Slot::new(slots.start).filter(|_| !slots.is_empty() && !slots.contains(&own.get())).unwrap_or(own)
 }
 
 impl Submitter {
@@ -102,7 +109,8 @@ impl Submitter {
                 Some((RoutePlan::Hold(error) | RoutePlan::Refuse(error), _)) => Err(error),
                 Some((RoutePlan::Forward { node, address }, shard)) => {
                     if job_batch.name.is_none() {
-                        let name = job_batch_name(slot_of(&job_batch), &[&rand::random::<u128>().to_be_bytes()]);
+                        let name =
+                            job_batch_name(slot_in(&shard, &job_batch), &[&rand::random::<u128>().to_be_bytes()]);
                         let unnamed = Arc::make_mut(&mut job_batch);
                         (unnamed.name, unnamed.expires) = (Some(name), Some(job_batch_expiry(self.shared())));
                     }
@@ -121,7 +129,9 @@ impl Submitter {
                     answered.inspect_err(|error| self.server.learn(&shard, node, error))
                 }
             };
-            let Err(error) = answered else { return answered };
+            let Err(error) = answered else {
+                return answered.inspect(|responses| self.record_conflict(queue_id.database, responses));
+            };
             is_unknown |= error.outcome() == Outcome::Unknown;
             if is_unknown && matches!(error, ServiceError::Overloaded { .. }) {
                 // The leader is alive, and only a retry under this name can tell the outcome.

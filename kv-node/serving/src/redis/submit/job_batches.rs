@@ -143,7 +143,8 @@ impl Submitter {
             count if count < callers.len() => Withdrawn::Some,
             _ => Withdrawn::All,
         };
-        let delivery = self.deliver_unless_withdrawn(queue_id, Arc::clone(&job_batch), until, withdrawn);
+        let executor = self.executor_of(queue_id, &job_batch);
+        let delivery = self.deliver_unless_withdrawn(executor, Arc::clone(&job_batch), until, withdrawn);
         let delivered = contain_future(Scope::Redis, delivery).await;
         let delivered = delivered.unwrap_or_else(|panicked| Err(panics::error(panicked)));
         let repeats = matches!(delivered, Err(ServiceError::Overloaded { .. }))

@@ -1,0 +1,44 @@
+//! Sends the jobs that conflict across shards to one shard's leader, where they share a round.
+//!
+//! Not here: which slot that is (`contention::contended_slots`); finding the leader (`deliver`).
+
+use kv_proto::ids::KeyspaceId;
+use kv_proto::keys;
+use kv_proto::slot::Slot;
+use kv_redis::node::{QueueShard, ShardQueueId};
+use kv_values::round::{self, JobBatch, JobResponse};
+use tokio::time::Instant;
+
+use super::Submitter;
+
+impl Submitter {
+    /// Returns the queue for jobs with keys in these slots, if one is contended and its shard has a leader.
+    pub(in crate::redis) fn contended_queue(
+        &self,
+        database: u32,
+        slots: impl Iterator<Item = Slot>,
+    ) -> Option<ShardQueueId> {
+        let slot = self.contended.lock().executor(database, slots, Instant::now())?;
+        let view = self.shared().view.load();
+        let keyspace = KeyspaceId(view.redis_keyspace(database).id);
+        let shard = view.shard_of_key(&keys::encode_at(keyspace, Some(slot), b""))?;
+        let has_leader = !self.shared().locator.lacks_leader(shard);
+        has_leader.then(|| ShardQueueId::new(database, QueueShard::Shard(shard.id())))
+    }
+
+    /// Returns the queue whose executor evaluates a batch. The cross-shard queue may choose anew for each batch, because
+    /// it has only one in flight.
+    pub(super) fn executor_of(&self, queue_id: ShardQueueId, job_batch: &JobBatch) -> ShardQueueId {
+        if queue_id.shard != QueueShard::CrossShard || queue_id.only_reads {
+            return queue_id;
+        }
+        self.contended_queue(queue_id.database, job_batch.jobs.iter().flat_map(round::slots)).unwrap_or(queue_id)
+    }
+
+    /// Records the conflict of the round that evaluated a batch.
+    pub(super) fn record_conflict(&self, database: u32, responses: &[Option<JobResponse>]) {
+        if let Some(Some(JobResponse { contended_slot: Some(slot), .. })) = responses.first() {
+            self.contended.lock().record(database, *slot, Instant::now());
+        }
+    }
+}
