@@ -190,6 +190,7 @@ pub const ETCD_SESSIONS: u32 = 31;
 pub const ADDED_TENANTS: u32 = 31;
 
 /// Relayed watches have credit, and nodes forward batches of Redis commands on one stream per peer.
+/// The read index for a follower covers every row that its leader has returned.
 pub const PEER_STREAMS: u32 = 32;
 
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in

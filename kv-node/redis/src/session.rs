@@ -11,7 +11,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::redis::v1::{Command, Job, Publication};
 use kv_proto::slot::Slot;
 use kv_values::commands::find;
-use kv_values::round::{JobResponse, first_key, slots};
+use kv_values::round::{JobResponse, first_key, may_write, slots};
 use kv_values::spec::Effect;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -337,8 +337,8 @@ impl Session {
         let queue_id = if scans {
             ShardQueueId::new(database, QueueShard::Unqueued)
         } else {
-            let spans_slots = slots(&job).zip(slots(&job).skip(1)).any(|(one, next)| one != next);
-            let contended = spans_slots.then(|| self.shared.node.contended_queue(database, &mut slots(&job)));
+            let may_span_shards = slots(&job).nth(1).is_some() && may_write(&job);
+            let contended = may_span_shards.then(|| self.shared.node.contended_queue(database, &mut slots(&job)));
             contended.flatten().unwrap_or_else(|| self.shared.queue_id(database, first_key(&job)))
         };
         Ok(self.shared.node.submit(queue_id, vec![job]).await.map_err(|_| UNANSWERED)??.into_single())

@@ -10,6 +10,7 @@
 
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;
+use std::time::Duration;
 
 use foldhash::fast::RandomState;
 use parking_lot::{Mutex, MutexGuard};
@@ -50,6 +51,11 @@ impl Absences {
     pub(crate) fn lock(&self) -> AbsencesGuard<'_> {
         // A large chunk is written to disk under the lock.
         AbsencesGuard(self.epoch.try_lock().unwrap_or_else(|| off_async_threads(|| self.epoch.lock())))
+    }
+
+    /// Like [`Self::lock`], but gives up after `timeout`.
+    pub(crate) fn lock_within(&self, timeout: Duration) -> Option<AbsencesGuard<'_>> {
+        self.epoch.try_lock().or_else(|| off_async_threads(|| self.epoch.try_lock_for(timeout))).map(AbsencesGuard)
     }
 }
 

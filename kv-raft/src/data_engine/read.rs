@@ -11,6 +11,7 @@
 //! (`replica::reads`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
@@ -77,11 +78,12 @@ impl ReadView {
         }
     }
 
-    /// Returns a new view, and the keys that the replica writes after it.
+    /// Returns a new view, and the keys that the replica writes after it. Returns `None` if the replica is still writing a
+    /// large chunk to disk after `timeout`.
     #[must_use]
-    pub fn observe_writes(self) -> (Self, ObservedWrites) {
-        let _no_write = self.replica_state.absences.lock();
-        (Self::new(self.store, Arc::clone(&self.replica_state)), self.replica_state.observers.add())
+    pub fn observe_writes(self, timeout: Duration) -> Option<(Self, ObservedWrites)> {
+        let _no_write = self.replica_state.absences.lock_within(timeout)?;
+        Some((Self::new(self.store, Arc::clone(&self.replica_state)), self.replica_state.observers.add()))
     }
 
     /// Evaluates expiry at `now` even if the log has not reached that time. For stale reads, whose replica may be

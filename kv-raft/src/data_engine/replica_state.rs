@@ -180,6 +180,8 @@ pub(crate) struct LocalReplicaState {
     pub(crate) locks: Arc<Locks>,
     pub(crate) absences: Absences,
     pub(crate) observers: WriteObservers,
+    /// The last log index whose rows may be readable. That is slightly before their progress is published.
+    pub(crate) readable_index: AtomicU64,
     /// Applied changes that are not yet in RocksDB.
     pub(crate) write_buffer: WriteBuffer,
     /// Deletions of keys that were written to RocksDB since the replica was opened.
@@ -219,6 +221,7 @@ impl LocalReplicaState {
             locks: Arc::default(),
             absences: Absences::default(),
             observers: WriteObservers::default(),
+            readable_index: AtomicU64::new(0),
             write_buffer: WriteBuffer::default(),
             deletions: AtomicU64::new(0),
             bytes_per_copy: AtomicU64::new(0),

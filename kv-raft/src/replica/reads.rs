@@ -236,7 +236,12 @@ impl Replica {
     /// Handles a follower's request for [`Replica::read_index`].
     pub(super) async fn serve_read_index(&self, follower: ReplicaId) -> Result<Bytes, String> {
         self.check_reads_here().map_err(|e| e.to_string())?;
-        let index = self.read_index().await.map_err(|e| e.to_string())?;
+        let confirmed = self.read_index().await.map_err(|e| e.to_string())?;
+        // A read on this leader may already have returned rows of the entry that is being applied.
+        let replica_state = self.context.data.replica_state(self.shard).map_err(|e| e.to_string())?;
+        let readable = replica_state.readable_index.load(Ordering::SeqCst);
+        self.view_at(readable).await.map_err(|e| e.to_string())?;
+        let index = confirmed.max(readable);
         self.outbound.hurry(follower);
         Ok(transport::encode_index(index))
     }

@@ -7,6 +7,7 @@
 //! written ahead of their chunk (`history`); writing to RocksDB (`data_engine::write_buffer`).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use kv_proto::ids::ShardId;
 use kv_proto::timestamp::Timestamp;
@@ -396,6 +397,7 @@ impl Core {
         } else {
             replica_state.observers.record_unknown();
         }
+        replica_state.readable_index.store(progress.applied.map_or(0, |applied| applied.index), Ordering::SeqCst);
         replica_state.raise_floor(progress.safepoint);
         let progress = if values.is_large() || !deleted_ranges.is_empty() {
             let ranges = &mut deleted_ranges;

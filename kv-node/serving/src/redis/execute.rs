@@ -36,6 +36,7 @@ use self::threads::Threads;
 use super::audit::UndeclaredKeys;
 use super::database::{Database, Databases};
 use super::queues::Queues;
+use super::stalled_shards::StalledShards;
 use super::tasks::Tasks;
 use super::{announced_version, notifications, stopping};
 use crate::serve::Server;
@@ -54,6 +55,8 @@ pub(super) struct Executor {
     queue_threads: Threads,
     unqueued_threads: Threads,
     read_threads: Threads,
+    /// The shards whose replica on this node has recently failed to catch up for a read.
+    lagging_replicas: StalledShards,
     /// Weak, because the frontend owns the service that owns this executor.
     frontend: OnceLock<Weak<Frontend>>,
     auditor: Arc<dyn KeyAuditor>,
@@ -71,6 +74,7 @@ impl Executor {
             queue_threads: Threads::default(),
             unqueued_threads: Threads::default(),
             read_threads: Threads::default(),
+            lagging_replicas: StalledShards::default(),
             frontend: OnceLock::new(),
             tasks,
         }

@@ -141,9 +141,7 @@ impl Node for NodeAdapter {
     }
 
     fn reads_all_shards(&self, database: u32) -> bool {
-        let (view, locator) = (self.redis.shared().view.load(), &self.redis.shared().locator);
-        let mut shards = view.shards_in_order(KeyspaceId(view.redis_keyspace(database).id));
-        shards.all(|shard| locator.current_replica(shard.id()).is_some() && !locator.lacks_leader(shard))
+        self.redis.executor.reads_all_shards(database)
     }
 
     fn contended_queue(&self, database: u32, slots: &mut dyn Iterator<Item = Slot>) -> Option<ShardQueueId> {

@@ -1,5 +1,5 @@
-//! A circuit breaker for the reads of the sweep. A read in a shard without a leader occupies a worker until its timeout,
-//! so the thousands of values that may be due in that shard would delay the values of all others.
+//! A circuit breaker for reads that share a worker or a batch with those of other shards. A read in a shard without a leader
+//! lasts until its timeout, so the thousands of values that the sweep may have in that shard would delay all others.
 //!
 //! Not here: retrying the values that were skipped (`sweep`).
 
@@ -29,18 +29,26 @@ impl StalledShards {
         read: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
         let began = now();
-        if self.0.lock().get(&shard).is_some_and(|until| began < *until) {
+        if self.is_paused(shard, began) {
             return Err(CommandError::Unreadable);
         }
         let result = read();
         let ended = now();
         // A quick failure delays nothing, and may concern only its row.
         if result.is_err() && ended >= began + READ_TIMEOUT / 2 {
-            let mut paused = self.0.lock();
-            paused.retain(|_, until| ended < *until);
-            paused.insert(shard, ended + STALL_PAUSE);
+            self.pause(shard, ended);
         }
         result
+    }
+
+    pub(super) fn is_paused(&self, shard: ShardId, now: Instant) -> bool {
+        self.0.lock().get(&shard).is_some_and(|until| now < *until)
+    }
+
+    pub(super) fn pause(&self, shard: ShardId, now: Instant) {
+        let mut paused = self.0.lock();
+        paused.retain(|_, until| now < *until);
+        paused.insert(shard, now + STALL_PAUSE);
     }
 }
 

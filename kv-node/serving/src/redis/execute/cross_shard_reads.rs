@@ -18,7 +18,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use kv_node_catalog::ShardInfo;
 use kv_node_state::router::Space;
+use kv_proto::ids::KeyspaceId;
+use kv_proto::levels::PEER_STREAMS;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::ObservedWrites;
 use kv_raft::replica::{ReadMode, Replica};
@@ -31,7 +34,9 @@ use tokio::time::{Instant, timeout};
 use super::rows::{LocalReplica, READ_TIMEOUT, RowReader};
 use super::threads::guard;
 use super::{Executor, JobResponses};
-use crate::redis::database::Database;
+
+/// How long a batch waits for a replica that is writing a large entry.
+const LARGE_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A replica with a view from before its ReadIndex, and the keys that it has written since.
 struct ObservedReplica {
@@ -42,7 +47,7 @@ struct ObservedReplica {
 impl ObservedReplica {
     async fn open(replica: Arc<Replica>) -> Option<Self> {
         let LocalReplica { replica, view } = LocalReplica::open(replica).await?;
-        let (view, writes) = view.observe_writes();
+        let (view, writes) = view.observe_writes(LARGE_WRITE_TIMEOUT)?;
         Some(Self { local: LocalReplica { replica, view }, writes })
     }
 
@@ -130,25 +135,52 @@ impl CurrentRows for ReplicaRows {
     }
 }
 
-/// Returns this node's replicas of the shards of these jobs, in key order, or `None` if it lacks one.
-fn replicas_of(database: &Database, job_batch: &JobBatch) -> Option<Vec<Arc<Replica>>> {
-    let shared = database.server.shared();
-    let view = shared.view.load();
-    let shard_count = view.shards_in_order(database.space.id).count();
-    let mut replicas = BTreeMap::new();
-    for key in job_batch.jobs.iter().flat_map(declared_keys) {
-        let shard = view.shard_of_key(&database.space.encode(&head_key(key)))?;
-        if !replicas.contains_key(shard.range.start()) {
-            replicas.insert(shard.range.start(), shared.locator.current_replica(shard.id())?);
-        }
-        if replicas.len() == shard_count {
-            break;
-        }
-    }
-    Some(replicas.into_values().collect())
-}
-
 impl Executor {
+    /// Returns whether this node's replicas can serve reads of all shards of a database.
+    pub(in crate::redis) fn reads_all_shards(&self, database: u32) -> bool {
+        let (view, now) = (self.shared().view.load(), Instant::now());
+        let mut shards = view.shards_in_order(KeyspaceId(view.redis_keyspace(database).id));
+        shards.all(|shard| self.readable_replica(shard, now).is_some())
+    }
+
+    /// Returns this node's replica of a shard, if it can probably catch up at once.
+    fn readable_replica(&self, shard: &ShardInfo, now: Instant) -> Option<Arc<Replica>> {
+        let (host, locator) = (&self.shared().host, &self.shared().locator);
+        // The read index of an older leader can precede a write that its own reads have returned.
+        let is_readable = host.context().level() >= PEER_STREAMS
+            && !self.lagging_replicas.is_paused(shard.id(), now)
+            && !locator.lacks_leader(shard);
+        is_readable.then(|| locator.current_replica(shard.id())).flatten()
+    }
+
+    /// Returns this node's replicas of the shards of these jobs, in key order, or `None` if it cannot read one.
+    fn replicas_of(&self, space: Space, job_batch: &JobBatch) -> Option<Vec<Arc<Replica>>> {
+        let (view, now) = (self.shared().view.load(), Instant::now());
+        let shard_count = view.shards_in_order(space.id).count();
+        let mut replicas = BTreeMap::new();
+        for key in job_batch.jobs.iter().flat_map(declared_keys) {
+            let shard = view.shard_of_key(&space.encode(&head_key(key)))?;
+            if !replicas.contains_key(shard.range.start()) {
+                replicas.insert(shard.range.start(), self.readable_replica(shard, now)?);
+            }
+            if replicas.len() == shard_count {
+                break;
+            }
+        }
+        Some(replicas.into_values().collect())
+    }
+
+    /// Observes replicas and brings them up to date. Those that fail are left out, also of later batches.
+    async fn catch_up(&self, replicas: Vec<Arc<Replica>>) -> Vec<ObservedReplica> {
+        // All observations must have begun before the first ReadIndex does.
+        let observed = join_all(replicas.iter().cloned().map(ObservedReplica::open)).await;
+        let current = join_all(observed.into_iter().map(|replica| async { replica?.catch_up().await })).await;
+        for (replica, _) in replicas.iter().zip(&current).filter(|(_, current)| current.is_none()) {
+            self.lagging_replicas.pause(replica.shard(), Instant::now());
+        }
+        current.into_iter().flatten().collect()
+    }
+
     /// Returns the responses to a prefix of the jobs, with `None` for each job that this node's replicas did not answer.
     pub(super) async fn read_replicas(
         &self,
@@ -158,16 +190,14 @@ impl Executor {
     ) -> JobResponses {
         let defer_all = || Ok(vec![None; job_batch.jobs.len()]);
         let database = self.databases.open(queue_id.database, std::slice::from_ref(job_batch), until).await?;
-        let Some(replicas) = replicas_of(&database, job_batch) else { return defer_all() };
-        // All observations must have begun before the first ReadIndex does.
-        let observed = join_all(replicas.into_iter().map(ObservedReplica::open)).await;
-        let replicas = join_all(observed.into_iter().flatten().map(ObservedReplica::catch_up)).await;
+        let Some(replicas) = self.replicas_of(database.space, job_batch) else { return defer_all() };
+        let replicas = self.catch_up(replicas).await;
         let context = self.context(queue_id, &database);
         let large_round = Arc::clone(&database.large_round);
         let rows = ReplicaRows {
             space: database.space,
             reader: RowReader::new(database, None),
-            replicas: replicas.into_iter().flatten().collect(),
+            replicas,
             now: Cell::new(self.round_time(None)?),
             written_rows: Cell::new(0),
             is_ahead: Cell::new(false),

@@ -11,7 +11,7 @@
 //! cross-shard queue (`cross_shard_reads`).
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +36,9 @@ use super::{Executor, JobResponses};
 
 /// The number of keys per job that decide whether reading locally is worth a try.
 const PROBED_KEYS_MAX: usize = 16;
+
+/// A connection has advanced if 1/N of its jobs in a batch were answered. That bounds the batches of a deep pipeline.
+const ADVANCE_DIVISOR: usize = 16;
 
 /// Longer than an ordinary round keeps its queue waiting.
 const HEDGE_DELAY: Duration = Duration::from_millis(100);
@@ -84,13 +87,19 @@ impl CurrentRows for LeaderRows {
     }
 }
 
-/// Returns the indexes of the unanswered jobs that need a round. With `skips_advanced`, a connection that got an answer
-/// sends its other jobs again instead, because they may only have followed a job that met a write.
+/// Returns the indexes of the unanswered jobs that need a round. With `skips_advanced`, a connection that got a fair share
+/// of its answers sends its other jobs again instead, because they may only have followed a job that met a write.
 fn jobs_for_round(jobs: &[Job], answers: &[Option<JobResponse>], skips_advanced: bool) -> Vec<usize> {
-    let answered = || jobs.iter().zip(answers).map(|(job, answer)| (job.connection, answer.is_some()));
-    let advanced: BTreeSet<_> = answered().filter(|(_, is_answered)| skips_advanced && *is_answered).collect();
-    let needs_round = |(connection, is_answered): (_, bool)| !is_answered && !advanced.contains(&(connection, true));
-    answered().enumerate().filter(|(_, job)| needs_round(*job)).map(|(index, _)| index).collect()
+    let mut counts = BTreeMap::<_, (usize, usize)>::new();
+    for (job, answer) in jobs.iter().zip(answers) {
+        let (answered, all) = counts.entry(job.connection).or_default();
+        (*answered, *all) = (*answered + usize::from(answer.is_some()), *all + 1);
+    }
+    let has_advanced =
+        |job: &Job| counts.get(&job.connection).is_some_and(|(answered, all)| answered * ADVANCE_DIVISOR >= *all);
+    let needs_round = |job, answer: &Option<_>| answer.is_none() && !(skips_advanced && has_advanced(job));
+    let indexed = jobs.iter().zip(answers).enumerate();
+    indexed.filter(|(_, (job, answer))| needs_round(job, answer)).map(|(index, _)| index).collect()
 }
 
 impl Executor {
@@ -211,5 +220,12 @@ mod tests {
         let answers = [Some(Reply::OK.into()), None, None, None];
         assert_eq!(jobs_for_round(&jobs, &answers, true), [2, 3]);
         assert_eq!(jobs_for_round(&jobs, &answers, false), [1, 2, 3]);
+    }
+
+    #[test]
+    fn a_deep_pipeline_that_barely_advances_needs_a_round() {
+        let mut answers = vec![None; ADVANCE_DIVISOR + 1];
+        answers[0] = Some(Reply::OK.into());
+        assert_eq!(jobs_for_round(&vec![Job::default(); answers.len()], &answers, true).len(), ADVANCE_DIVISOR);
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! Not here: which slot that is (`contention::contended_slots`); finding the leader (`deliver`).
 
+use std::collections::BTreeMap;
+
 use kv_proto::ids::KeyspaceId;
 use kv_proto::keys;
 use kv_proto::slot::Slot;
@@ -12,18 +14,24 @@ use tokio::time::Instant;
 use super::Submitter;
 
 impl Submitter {
-    /// Returns the queue for jobs with keys in these slots, if one is contended and its shard has a leader.
+    /// Returns the queue for writes with keys in these slots, if one is contended. Jobs that need a shard without a leader
+    /// stay out of it, because they would hold up its other jobs.
     pub(in crate::redis) fn contended_queue(
         &self,
         database: u32,
         slots: impl Iterator<Item = Slot>,
     ) -> Option<ShardQueueId> {
-        let slot = self.contended.lock().executor(database, slots, Instant::now())?;
+        let mut all = Vec::new();
+        let executor =
+            self.contended.lock().executor(database, slots.inspect(|slot| all.push(*slot)), Instant::now())?;
         let view = self.shared().view.load();
         let keyspace = KeyspaceId(view.redis_keyspace(database).id);
-        let shard = view.shard_of_key(&keys::encode_at(keyspace, Some(slot), b""))?;
-        let has_leader = !self.shared().locator.lacks_leader(shard);
-        has_leader.then(|| ShardQueueId::new(database, QueueShard::Shard(shard.id())))
+        let shard_of = |slot| view.shard_of_key(&keys::encode_at(keyspace, Some(slot), b""));
+        let shards: BTreeMap<_, _> = all.into_iter().filter_map(shard_of).map(|shard| (shard.id(), shard)).collect();
+        let executor = if shards.len() == 1 { *shards.values().next()? } else { shard_of(executor)? };
+        let have_leaders =
+            shards.into_values().chain([executor]).all(|shard| !self.shared().locator.lacks_leader(shard));
+        have_leaders.then(|| ShardQueueId::new(database, QueueShard::Shard(executor.id())))
     }
 
     /// Returns the queue whose executor evaluates a batch. The cross-shard queue may choose anew for each batch, because
