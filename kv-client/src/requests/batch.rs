@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::StreamExt as _;
 use kv_proto::errors::Outcome;
 use kv_proto::etcd::lease_ttl_ms;
 use kv_proto::ids::LeaseId;
@@ -16,14 +16,15 @@ use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::write_operation::Operation as Write;
 use kv_proto::timestamp::Timestamp;
 
-use super::FAN_OUT_MAX;
 use super::add::{self, AddError, OutOfBounds};
 use super::by_shard::by_shard;
 use super::either::Either;
 use super::expiry::{after, at, with};
+use super::fan_out::{Demand, FanOut, WRITE_BYTES_MAX};
 use crate::data::{Data, Entry};
 use crate::error::{Error, Result};
 use crate::execute::{Deadline, Kind, Operation, Target};
+use crate::routes::Routes;
 use crate::scope::Scope;
 use crate::service_error::ServiceError;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -381,12 +382,12 @@ impl SpreadBatch {
         let mut done = vec![];
         while !waiting.is_empty() {
             let routes = scope.known_routes(deadline).await?;
-            // In an encrypted keyspace each value grows before the limit of a request is checked.
-            let shards = by_shard(&routes, std::mem::take(&mut waiting), |(_, write)| {
-                (write.key(), write.bytes() + ENTRY_OVERHEAD_BYTES)
-            });
-            let writes = shards.into_iter().map(|parts| write_in_order(scope, self.spans, parts, deadline));
-            let mut writes = stream::iter(writes).buffer_unordered(FAN_OUT_MAX);
+            let shards = by_shard(&routes, std::mem::take(&mut waiting), |(_, write)| (write.key(), bytes_of(write)));
+            let mut fan_out = FanOut::new(WRITE_BYTES_MAX);
+            for parts in shards {
+                fan_out.add(demand(&routes, &parts), parts);
+            }
+            let mut writes = fan_out.run(|parts| write_in_order(scope, self.spans, parts, deadline));
             while let Some((written, left)) = writes.next().await {
                 done.extend(written);
                 waiting.extend(left);
@@ -407,6 +408,18 @@ impl std::future::IntoFuture for SpreadBatch {
 }
 
 type Part = Vec<(usize, pb::WriteOperation)>;
+
+/// In an encrypted keyspace each value grows before the limit of a request is checked.
+fn bytes_of(write: &pb::WriteOperation) -> usize {
+    write.bytes() + ENTRY_OVERHEAD_BYTES
+}
+
+/// Returns the demand of one shard's parts. They are in flight one at a time, so the largest counts.
+fn demand(routes: &Routes, parts: &[Part]) -> Demand {
+    let key = parts.iter().flatten().next().map(|(_, write)| write.key());
+    let sizes = parts.iter().map(|part| part.iter().map(|(_, write)| bytes_of(write)).sum());
+    Demand::of(routes, key, sizes.max().unwrap_or(0))
+}
 
 /// Writes one shard's parts in order, since they may repeat a key. Also returns the writes to regroup after a shard
 /// split.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::TryStreamExt as _;
 use kv_proto::pb::v1 as pb;
 
-use super::FAN_OUT_MAX;
 use super::by_shard::by_shard;
+use super::fan_out::{Demand, FanOut, READ_BYTES_MAX, read_bytes};
 use crate::data::{Consistency, Data, Entry};
 use crate::error::{Error, Result};
 use crate::execute::{Deadline, Kind, Operation, Target};
@@ -65,10 +65,12 @@ impl BatchGet {
         while !missing.is_empty() || !halves.is_empty() {
             let routes = scope.known_routes(deadline).await?;
             let shards = by_shard(&routes, std::mem::take(&mut missing), |key| (key, key.len()));
-            let groups = shards.into_iter().flatten().chain(std::mem::take(&mut halves));
-            let reads = groups.map(|keys| read(scope, keys, self.consistency, deadline));
-            let reads: Vec<Read> = stream::iter(reads).buffer_unordered(FAN_OUT_MAX).try_collect().await?;
-            for read in reads {
+            let mut fan_out = FanOut::new(READ_BYTES_MAX);
+            for keys in shards.into_iter().flatten().chain(std::mem::take(&mut halves)) {
+                fan_out.add(Demand::of(&routes, keys.first(), read_bytes(keys.len())), keys);
+            }
+            let mut reads = fan_out.run(|keys| read(scope, keys, self.consistency, deadline));
+            while let Some(read) = reads.try_next().await? {
                 match read {
                     Read::Done(entries) => found.extend(entries.into_iter().map(|entry| (entry.key.clone(), entry))),
                     Read::Regroup(keys) => missing.extend(keys),

@@ -14,6 +14,7 @@ mod delete;
 mod delete_range;
 mod either;
 mod expiry;
+mod fan_out;
 mod get;
 mod increment;
 mod put;
@@ -50,9 +51,6 @@ use kv_proto::pb::v1::pipeline_reply::Response;
 
 use crate::error::Error;
 use crate::service_error::ServiceError;
-
-/// The maximum number of concurrent requests when one call fans out to many shards.
-const FAN_OUT_MAX: usize = 16;
 
 /// Returns the error for a response whose type does not match the request.
 pub(crate) fn unexpected(response: &Response) -> Error {

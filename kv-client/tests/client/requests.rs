@@ -335,3 +335,23 @@ async fn a_violated_bound_reports_all_attempts() {
     let error = client.batch().add("a", -1, 0..).await.unwrap_err();
     assert!(matches!(error, Error::Service { error: ServiceError::Refused { .. }, attempts: 2, .. }), "{error:?}");
 }
+
+#[tokio::test]
+async fn a_spread_batch_and_a_batch_get_ask_48_shards_of_three_nodes_at_once() {
+    let cluster = Fake::hashed(3, 48);
+    let client = cluster.client().await;
+    for node in 1..=3 {
+        cluster.script(node, vec![Act::Hold; 32]);
+    }
+    let all_sent = |kind: &'static str| {
+        cluster.until(move |inner| inner.sent.iter().filter(|sent| sent.kind == kind).count() == 48)
+    };
+    tokio::select! {
+        () = fill(&client, 1000) => panic!("the writes are held"),
+        () = all_sent("batch") => {}
+    }
+    tokio::select! {
+        read = client.batch_get((0..1000).map(name)).into_future() => panic!("the reads are held: {read:?}"),
+        () = all_sent("batch_get") => {}
+    }
+}
