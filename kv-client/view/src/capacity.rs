@@ -7,6 +7,7 @@
 
 mod notes;
 mod growth;
+mod node_factor;
 mod failure;
 mod usage;
 mod report;
@@ -18,8 +19,8 @@ use std::str::FromStr;
 use kv_proto::pb::admin::v1::{Keyspace, NodeListing, ShardListing, ShardLoad};
 
 pub use self::report::{
-    CapacityBasis, CapacityFigure, CapacityNote, CapacityScenario, CapacityView, NodeCount, NodeUse, Pressure,
-    Resource, ResourceSizing, Sizing,
+    CapacityBasis, CapacityFigure, CapacityNote, CapacityScenario, CapacityView, ClientKind, ClientSizing, NodeCount,
+    NodeUse, Pressure, Resource, ResourceSizing, Sizing,
 };
 use self::usage::ClusterUsage;
 
@@ -73,7 +74,7 @@ pub fn plan(observations: Observations<'_>, LoadFactor(times): LoadFactor) -> Ca
         node_lost: failure::worst_node(&cluster),
         zone_lost: failure::worst_zone(&cluster),
         grown: growth::on_same_nodes(&cluster, times),
-        sizing: growth::sizing(&cluster, times),
+        sizing: growth::sizing(&cluster, times, &node_factor::MEASURED),
         notes: notes::caveats(&cluster, times),
         basis: notes::basis(&cluster),
     }

@@ -39,6 +39,7 @@ async fn capacity_follows_load_zones_and_failures() -> Result<()> {
             .await?;
         let report: Value = serde_json::from_str(&http::get(&web, "/v1/capacity?times=2.5").await?.1)?;
         find(&report, "/sizing/resources", "resource", "cpu")?;
+        find(&report, "/sizing/clients", "client", "redis")?;
         ensure!(report["node_lost"]["unavailable_shards"] == 0, "{report}");
         Ok(report)
     })

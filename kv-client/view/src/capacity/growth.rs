@@ -2,11 +2,13 @@
 //!
 //! Data and connections grow in proportion. CPU use grows more slowly, because concurrent requests share log entries,
 //! syncs and messages: the expected use follows the square root of a node's load until its batches are full, and the
-//! pessimistic estimate is proportional. docs/sizing.md compares both with measurements.
+//! pessimistic estimate is proportional. docs/sizing.md compares both with measurements. On more nodes, each request
+//! also costs more, by a factor that depends on the kind of client (`node_factor`).
 //!
 //! Not here: failures at the present load (`failure`).
 
-use super::report::{CapacityScenario, NodeCount, Resource, ResourceSizing, Sizing};
+use super::node_factor::NodeFactor;
+use super::report::{CapacityScenario, ClientKind, ClientSizing, NodeCount, Resource, ResourceSizing, Sizing};
 use super::usage::{ClusterUsage, ShardUsage, TARGET, fullest};
 use crate::human;
 
@@ -105,7 +107,13 @@ impl Reserve {
     }
 }
 
-fn nodes_for(cluster: &ClusterUsage<'_>, resource: Resource, times: f64) -> Option<ResourceSizing> {
+/// Returns the nodes that a resource needs, or `None` if no node reports it. Without `factor`, more nodes cost nothing.
+fn nodes_for(
+    cluster: &ClusterUsage<'_>,
+    resource: Resource,
+    times: f64,
+    factor: Option<NodeFactor>,
+) -> Option<NodeCount> {
     let room = room(cluster, resource)?;
     let meters = cluster.meters(resource);
     let mean = meters.values().map(|meter| meter.variable).sum::<f64>() / meters.len() as f64;
@@ -125,20 +133,50 @@ fn nodes_for(cluster: &ClusterUsage<'_>, resource: Resource, times: f64) -> Opti
         (replicas..=largest).find(|nodes| {
             // A node holds at most one copy of the data, however few nodes survive.
             let carriers = reserve.survivors(*nodes).max(carriers_min);
-            mean * curve.at(times * present as f64 / carriers as f64) <= room
+            let cost = factor.map_or(1.0, |factor| factor.between(present, carriers));
+            mean * cost * curve.at(times * present as f64 / carriers as f64) <= room
         })
     };
-    let needed = NodeCount { nodes: count(Curve::expected(cluster, resource)), nodes_max: count(Curve::LINEAR) };
-    Some(ResourceSizing { resource, needed })
+    Some(NodeCount { nodes: count(Curve::expected(cluster, resource)), nodes_max: count(Curve::LINEAR) })
 }
 
-pub(super) fn sizing(cluster: &ClusterUsage<'_>, times: f64) -> Sizing {
-    let growing = predictable(cluster).filter(|resource| *resource != Resource::Memory);
-    let resources: Vec<ResourceSizing> = growing.filter_map(|resource| nodes_for(cluster, resource, times)).collect();
-    let highest = |count: fn(NodeCount) -> Option<usize>| {
-        resources.iter().try_fold(0, |most: usize, one| Some(most.max(count(one.needed)?)))
+/// Returns the highest count, or `None` if any of them is.
+fn highest(mut counts: impl Iterator<Item = Option<usize>>) -> Option<usize> {
+    counts.try_fold(0, |most: usize, count| Some(most.max(count?)))
+}
+
+fn cpu_by_client(cluster: &ClusterUsage<'_>, times: f64, factors: &[NodeFactor]) -> Vec<ClientSizing> {
+    if cluster.is_idle {
+        return Vec::new();
+    }
+    let sizing = |factor: NodeFactor| {
+        let needed = nodes_for(cluster, Resource::Cpu, times, Some(factor))?;
+        Some(ClientSizing { client: factor.client, node_factor: factor.on_twelve, needed })
     };
-    let all = NodeCount { nodes: highest(|count| count.nodes), nodes_max: highest(|count| count.nodes_max) };
+    factors.iter().copied().filter_map(sizing).collect()
+}
+
+/// The nodes do not report the kind of their clients, so the pessimistic count covers all kinds.
+fn cpu_for_any_client(clients: &[ClientSizing]) -> Option<NodeCount> {
+    let shared = clients.iter().find(|one| one.client == ClientKind::SharedClient)?;
+    Some(NodeCount { nodes: shared.needed.nodes, nodes_max: highest(clients.iter().map(|one| one.needed.nodes_max)) })
+}
+
+pub(super) fn sizing(cluster: &ClusterUsage<'_>, times: f64, factors: &[NodeFactor]) -> Sizing {
+    let clients = cpu_by_client(cluster, times, factors);
+    let sized = |resource| {
+        let needed = match resource {
+            Resource::Disk | Resource::Connections => nodes_for(cluster, resource, times, None)?,
+            Resource::Cpu => cpu_for_any_client(&clients)?,
+            Resource::Memory => return None,
+        };
+        Some(ResourceSizing { resource, needed })
+    };
+    let resources: Vec<ResourceSizing> = Resource::ALL.into_iter().filter_map(sized).collect();
+    let all = NodeCount {
+        nodes: highest(resources.iter().map(|one| one.needed.nodes)),
+        nodes_max: highest(resources.iter().map(|one| one.needed.nodes_max)),
+    };
     let needed = resources.iter().any(|one| one.resource == Resource::Cpu).then_some(all);
     let short: Vec<_> =
         resources.iter().filter(|one| one.needed.nodes.is_none()).map(|one| one.resource.name()).collect();
@@ -152,9 +190,10 @@ pub(super) fn sizing(cluster: &ClusterUsage<'_>, times: f64) -> Sizing {
     };
     let assumptions = format!(
         "Computed for evenly spread requests, data and connections, on separate machines like the smallest present \
-         one. The load may take {} of what is otherwise free, {}.",
+         one. The load may take {} of what is otherwise free, {}. A request costs more CPU time on more nodes: the \
+         expected count assumes a shared client, and \"up to\" the costliest kind of client.",
         human::percent(TARGET),
         Reserve::of(cluster).words()
     );
-    Sizing { summary, assumptions, needed, resources }
+    Sizing { summary, assumptions, needed, resources, clients }
 }

@@ -181,6 +181,56 @@ pub struct Sizing {
     pub needed: Option<NodeCount>,
     /// The counts for each resource that grows with the load and was measured.
     pub resources: Vec<ResourceSizing>,
+    /// The counts for CPU by kind of client; empty if the CPU cost of the load is unknown.
+    pub clients: Vec<ClientSizing>,
+}
+
+impl Sizing {
+    /// Returns the counts in display order, each with its title. Those by kind of client appear only if they differ.
+    pub fn counts(&self) -> impl Iterator<Item = (&'static str, NodeCount)> {
+        let differ = self.clients.iter().zip(self.clients.iter().skip(1)).any(|(one, next)| one.needed != next.needed);
+        let clients = self.clients.iter().filter(move |_| differ).map(|one| (one.client.title(), one.needed));
+        self.resources.iter().map(|one| (one.resource.name(), one.needed)).chain(clients)
+    }
+}
+
+/// A way of sending requests. It decides how much more CPU time a request takes in a larger cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientKind {
+    /// All callers share one client object of a kv library.
+    SharedClient,
+    /// The client objects grow with the nodes.
+    ClientPerNode,
+    /// Each caller makes unary gRPC calls to any node.
+    Unary,
+    /// Each caller sends Redis commands to any node.
+    Redis,
+    /// Each caller sends Redis commands to the key's leader, as Redis Cluster clients do.
+    RedisToLeader,
+}
+
+impl ClientKind {
+    fn title(self) -> &'static str {
+        match self {
+            Self::SharedClient => "CPU, shared client",
+            Self::ClientPerNode => "CPU, client per node",
+            Self::Unary => "CPU, unary gRPC",
+            Self::Redis => "CPU, Redis",
+            Self::RedisToLeader => "CPU, Redis to leader",
+        }
+    }
+}
+
+/// The nodes that provide the CPU time if all requests come from one kind of client.
+#[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
+pub struct ClientSizing {
+    /// The kind of client.
+    pub client: ClientKind,
+    /// The measured CPU time of a request on twelve nodes, divided by that on three.
+    pub node_factor: f64,
+    /// The number of nodes.
+    pub needed: NodeCount,
 }
 
 /// The nodes that one resource needs.

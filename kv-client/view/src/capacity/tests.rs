@@ -6,6 +6,7 @@ use kv_proto::pb::admin::v1::{
 };
 
 use super::Resource::{Connections, Cpu, Disk, Memory};
+use super::node_factor::NodeFactor;
 use super::*;
 
 const GIB: u64 = 1 << 30;
@@ -105,6 +106,14 @@ impl Fixture {
     fn plan(&self, times: f64) -> CapacityView {
         let Self { nodes, shards, keyspaces, loads } = self;
         plan(Observations { nodes, shards, keyspaces, loads }, LoadFactor(times))
+    }
+
+    /// Takes the node factors of a shared client and of Redis, so that a new measurement changes no test.
+    fn sizing(&self, times: f64, shared: f64, redis: f64) -> Sizing {
+        let Self { nodes, shards, keyspaces, loads } = self;
+        let factors = [(ClientKind::SharedClient, shared), (ClientKind::Redis, redis)]
+            .map(|(client, on_twelve)| NodeFactor { client, on_twelve });
+        growth::sizing(&ClusterUsage::of(Observations { nodes, shards, keyspaces, loads }), times, &factors)
     }
 }
 
@@ -234,9 +243,29 @@ fn the_node_count_includes_a_failure() {
         (in_memory(), 2.0, "needs 1 node;"),
         (in_memory(), 15.0, "does not provide the disk and connections for"),
     ] {
-        let summary = fixture.plan(times).sizing.summary;
+        let summary = fixture.sizing(times, 1.0, 1.0).summary;
         assert!(summary.contains(expected), "{summary} lacks {expected}");
     }
+}
+
+#[test]
+fn the_count_for_cpu_ranges_from_a_shared_client_to_the_costliest_kind() {
+    let counts = |fixture: Fixture, times| -> Vec<String> {
+        fixture.sizing(times, 1.5, 3.0).counts().map(|(title, count)| format!("{title}: {count}")).collect()
+    };
+    assert_eq!(
+        counts(cluster(THREE), 10.0),
+        [
+            "disk: 8 nodes",
+            "CPU: 7 nodes (up to 57)",
+            "connections: 6 nodes",
+            "CPU, shared client: 7 nodes (up to 20)",
+            "CPU, Redis: 57 nodes"
+        ]
+    );
+    assert_eq!(counts(cluster(THREE), 1.0), ["disk: 3 nodes", "CPU: 3 nodes", "connections: 3 nodes"]);
+    assert!(idle().plan(10.0).sizing.clients.is_empty());
+    assert_eq!(cluster(THREE).plan(10.0).sizing.clients.len(), node_factor::MEASURED.len());
 }
 
 #[test]

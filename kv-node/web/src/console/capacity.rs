@@ -39,8 +39,7 @@ fn sizing(view: &CapacityView) -> Html {
         span.dim aria-hidden="true" { "times the load" }
         button.primary { "Plan" }
     } };
-    let counts: Vec<_> =
-        sizing.resources.iter().map(|one| (one.resource.name(), html! { (one.needed.to_string()) })).collect();
+    let counts: Vec<_> = sizing.counts().map(|(title, count)| (title, html! { (count.to_string()) })).collect();
     let content = html! {
         div.padded #sizing { p { b { (sizing.summary) } } p.dim { (sizing.assumptions) } }
         (facts(&counts))

@@ -42,8 +42,7 @@ fn report(view: &CapacityView, style: Style) -> String {
     let mut sections: Vec<String> =
         view.scenarios().map(|(_, title, one)| section(&title, scenario(one, style))).collect();
     let sizing = &view.sizing;
-    let counts: Vec<_> =
-        sizing.resources.iter().map(|one| (one.resource.name(), one.needed.to_string(), Tone::Plain)).collect();
+    let counts: Vec<_> = sizing.counts().map(|(title, count)| (title, count.to_string(), Tone::Plain)).collect();
     sections.push(section(&sizing.summary, facts(&counts, style) + &paragraph(&sizing.assumptions, Tone::Dim, style)));
     if !view.notes.is_empty() {
         let notes: Vec<_> = view.notes.iter().map(|note| (note.kind, note.what.clone(), Tone::Plain)).collect();
