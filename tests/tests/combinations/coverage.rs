@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use kv_tests::source_tree::workspace;
 
 use crate::repository::guarantees::Tests;
