@@ -22,8 +22,8 @@ from markdown import replace_block
 
 # Relative to the docs directory.
 RESULTS = "bench/results.json"
-# Part of the generated block, because the chart exists only once the benchmark has run.
-GROWTH_CHART = "![The CPU use of each node over time](../images/growth.svg)"
+# These charts are part of their generated block, because a chart exists only once its benchmark has run.
+CHART_TITLES = {"growth": "The CPU use of each node over time", "scale-out": "The gain of each load from more nodes"}
 
 
 def load(saved: Iterable[Mapping[str, Any]]) -> Runs:
@@ -36,9 +36,13 @@ def blocks(runs: Runs) -> dict[str, dict[str, str | None]]:
     sections = {
         name: section(runs[name], name not in shared, for_page=True) if name in runs else None for name in SECTIONS
     }
-    if sections["growth"]:
-        sections["growth"] = f"{GROWTH_CHART}\n\n{sections['growth']}"
+    for name, title in CHART_TITLES.items():
+        if sections[name]:
+            sections[name] = f"![{title}](../images/{name}.svg)\n\n{sections[name]}"
+    # `kvctl capacity` always needs node factors, so the page keeps them until a run replaces them.
+    factors = bench_models.node_factors(runs)
     return {
+        "sizing.md": {"node factors": factors} if factors else {},
         "../README.md": {"headline": headline(runs), "limits": limits(runs)},
         "internals/benchmarking.md": {"goals": goal_table(runs)},
         "results/benchmarks.md": {
@@ -67,6 +71,8 @@ def files(runs: Runs, read: Callable[[str], str]) -> dict[str, str]:
         contents["images/overload.svg"] = bench_charts.overload(runs["overload"])
     if "growth" in runs:
         contents["images/growth.svg"] = bench_charts.growth(runs["growth"])
+    if "scale-out" in runs:
+        contents["images/scale-out.svg"] = bench_charts.scale_out(runs["scale-out"])
     return contents
 
 

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from statistics import mean, median
 
 from bench_derived import each_second, phases
-from bench_results import KV, Run
-from bench_sections import LOADS
-from bench_tables import number, unique
+from bench_results import KV, REQUESTS, Run
+from bench_sections import EMULATED_LOADS, LOADS
+from bench_tables import number, ratio, unique
 from markdown import significant
 
 WIDTH = 860
@@ -57,6 +57,42 @@ def throughput(run: Run) -> str:
             elements.append(_text(LABELS + width + 6, y + BAR - 3, number(rate) + lead, 'class="figure"'))
     label = "Keys per second of kv and etcd under the same loads"
     return _svg(TOP + len(rates) * GROUP + 12, label, ".kv{fill:#4f46e5}.etcd{fill:#94a3b8}", elements)
+
+
+def scale_out(run: Run) -> str:
+    """The bar chart of each larger cluster's gain over three nodes. A dashed line marks its ideal gain."""
+    loads = unique(row.load for row in run.rows)
+    baseline, *sizes = unique(row.system for row in run.rows)
+    ideals = {size: int(size.split()[0]) / int(baseline.split()[0]) for size in sizes}
+    styles = {size: "largest" if size == sizes[-1] else "smaller" for size in sizes}
+    gains = {
+        (load, size): ratio(run.rounds(load, REQUESTS, size), run.rounds(load, REQUESTS, baseline)) or 0
+        for load in loads
+        for size in sizes
+    }
+    scale = (WIDTH - LABELS - FIGURES) / max([1, *ideals.values(), *gains.values()])
+    top, group = TOP + BAR, len(sizes) * (BAR + 2) + 10
+    bottom = top + len(loads) * group
+    elements = [_text(16, 30, f"Throughput as a multiple of {baseline}, on emulated machines", 'font-weight="600"')]
+    for position, size in enumerate(sizes):
+        legend, ideal = WIDTH - 90 * (len(sizes) - position), LABELS + ideals[size] * scale
+        elements += [
+            f'<rect class="{styles[size]}" x="{legend}" y="19" width="12" height="12" rx="2"/>',
+            _text(legend + 18, 30, size),
+            f'<path class="ideal" d="M{ideal:.1f} {top - 4}V{bottom - 6}"/>',
+            _text(ideal, top - 10, f"ideal for {size}", 'class="figure" text-anchor="middle"'),
+        ]
+    for index, load in enumerate(loads):
+        first = top + index * group
+        elements.append(_text(LABELS - 12, first + group / 2 - 2, EMULATED_LOADS.get(load, load), 'text-anchor="end"'))
+        for position, size in enumerate(sizes):
+            y, width = first + position * (BAR + 2), max(gains[load, size] * scale, 1)
+            elements += [
+                f'<rect class="{styles[size]}" x="{LABELS}" y="{y}" width="{width:.1f}" height="{BAR}" rx="2"/>',
+                _text(LABELS + width + 6, y + BAR - 3, f"{significant(gains[load, size], 2)} x", 'class="figure"'),
+            ]
+    style = ".largest{fill:#4f46e5}.smaller{fill:#94a3b8}.ideal{stroke:#94a3b8;stroke-dasharray:4}"
+    return _svg(bottom + 12, f"The throughput of larger clusters as a multiple of {baseline}", style, elements)
 
 
 @dataclass(frozen=True)

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from statistics import mean
+from statistics import geometric_mean, mean, median
 
-from bench_results import KV, Row, Run
+from bench_results import KV, REQUESTS, Row, Run
 from bench_tables import unique
 
 # Throughput is judged over this many seconds, because a single second depends on where a flush falls.
@@ -13,9 +13,26 @@ WINDOW_SECONDS = 5
 NORMAL_LATENCY_FACTOR = 2
 WHOLE_RUN = "whole run"
 
+# The loads of `scale-out` that its geometric mean covers.
+MEAN_LOADS = [
+    "put",
+    "get",
+    "mixed",
+    "batch",
+    "transaction",
+    "scan",
+    "put-apps",
+    "unary-put",
+    "redis-set",
+    "redis-get",
+    "redis-set-pipeline",
+]
+MEAN = "geometric mean"
+THREE_NODES, TWELVE_NODES = "3 nodes", "12 nodes"
+
 
 def with_derived_rows(run: Run) -> Run:
-    derive = {"overload": _overload, "large": _large}.get(run.benchmark)
+    derive = {"overload": _overload, "large": _large, "scale-out": _scale_out}.get(run.benchmark)
     return replace(run, rows=[*run.rows, *derive(run)]) if derive else run
 
 
@@ -66,3 +83,11 @@ def _large(run: Run) -> Iterator[Row]:
     for row in run.rows:
         if row.measure == "p99 in each interval":
             yield replace(row, measure="worst p99 of 10 s", rounds=[max(row.rounds)])
+
+
+def _scale_out(run: Run) -> Iterator[Row]:
+    """The ratio of two geometric means of rates is the geometric mean of the gains. A part of the loads has no mean."""
+    for size in unique(row.system for row in run.rows):
+        rates = [run.rounds(load, REQUESTS, size) for load in MEAN_LOADS]
+        if all(rates):
+            yield Row(MEAN, REQUESTS, "/s", size, [geometric_mean(map(median, rates))])

@@ -5,8 +5,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from statistics import median
 
-from bench_derived import WHOLE_RUN
+from bench_derived import MEAN, MEAN_LOADS, THREE_NODES, TWELVE_NODES, WHOLE_RUN
 from bench_results import BASELINE, FAILED, REQUESTS, Runs, Source
+from bench_sections import EMULATED_LOADS
 from bench_tables import exact, number, quantity, ratio, span, unit_suffix
 from markdown import significant, table
 
@@ -168,6 +169,23 @@ def _redis() -> Iterator[Goal]:
     yield Goal("Redis: SET on all nodes / on the leader", spread, 0.8, baseline=replace(spread, load="set-256"))
 
 
+def _emulated() -> Iterator[Goal]:
+    for load, bound in ({MEAN: 3} | dict.fromkeys(MEAN_LOADS, 2.2) | {"batch": 2.8}).items():
+        source = Source("scale-out", load, REQUESTS, TWELVE_NODES)
+        yield versus(f"{EMULATED_LOADS.get(load, load)}: 12 nodes / 3", source, THREE_NODES, at_least=bound)
+    for load, bound in {
+        "files-12": 0.5,
+        "redis-set-pipeline": 0.4,
+        "redis-get-pipeline": 0.4,
+        "redis-mget": 0.5,
+    }.items():
+        source = Source("redis-shards", load, REQUESTS, "3 shards")
+        yield versus(f"{EMULATED_LOADS[load]}: 3 shards / one", source, "1 shard", at_least=bound)
+    for size in ["1 shard", "3 shards"]:
+        source = Source("redis-shards", "files-48", REQUESTS, size)
+        yield Goal(f"file creation on {size}: 48 clients / 12", source, 1, baseline=replace(source, load="files-12"))
+
+
 def _etcd_api() -> Iterator[Goal]:
     for load in ["get", "update"]:
         source = Source("etcd-requests", load, "throughput")
@@ -201,7 +219,7 @@ def _etcd_api() -> Iterator[Goal]:
         yield Goal(f"`{benchmark}`: failed requests", Source(benchmark, WHOLE_RUN, FAILED), at_most=0)
 
 
-GOALS = [*_native_api(), *_background_work(), *_large_data(), *_footprint(), *_redis(), *_etcd_api()]
+GOALS = [*_native_api(), *_background_work(), *_large_data(), *_footprint(), *_redis(), *_emulated(), *_etcd_api()]
 
 
 def judge(goal: Goal, runs: Runs) -> Verdict:

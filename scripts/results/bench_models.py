@@ -7,9 +7,10 @@ import math
 from dataclasses import dataclass
 from statistics import median
 
+from bench_derived import THREE_NODES, TWELVE_NODES
 from bench_results import KV, Runs, Source
-from bench_tables import exact, number, unique
-from markdown import paragraph, table
+from bench_tables import exact, number, ratio, unique
+from markdown import paragraph, significant, table
 
 # The modelled clusters: nodes, cores per node, and terabytes of data before replication.
 CLUSTERS = [(3, 4, 0.1), (3, 8, 1), (9, 8, 3), (30, 16, 15), (100, 16, 50)]
@@ -23,6 +24,17 @@ CHECK_MIB_PER_SECOND = 32
 MIB_PER_TERABYTE = 1e12 / 2**20
 # A node's share of a million connections, on nine nodes of which three are lost.
 CONNECTIONS_PER_NODE = 167_000
+
+# The loads of `scale-out` that stand for each kind of client, in the order of kv-view's `node_factor::MEASURED`.
+CLIENTS = {
+    "one shared client object": ["put", "get"],
+    "a client object per node": ["put-apps", "get-apps"],
+    "unary gRPC calls to any node": ["unary-put"],
+    "Redis, to any node": ["redis-set", "redis-get"],
+    "Redis, to the key's leader": ["redis-set-leader"],
+}
+# The size at which node factors are measured, and the size beyond which they are assumed not to grow.
+MEASURED_NODES, EXTRAPOLATED_NODES_MAX = 12, 24
 
 REPLACE = "replacing a node"
 LARGEST_RUN = "[the largest run](#the-largest-run), under its mixed load"
@@ -57,6 +69,28 @@ def bulk_costs(runs: Runs) -> BulkCosts | None:
     return None
 
 
+def measured_factor(runs: Runs, load: str) -> float | None:
+    """The CPU time of an operation on twelve nodes, divided by that on three. It is at least 1."""
+    factor = ratio(*(Source("scale-out", load, "CPU", size).rounds(runs) for size in [TWELVE_NODES, THREE_NODES]))
+    return factor and max(factor, 1)
+
+
+def node_factor(measured: float, nodes: int) -> float:
+    """Each doubling of the nodes multiplies the cost by the same number."""
+    return math.pow(measured, math.log(min(nodes, EXTRAPOLATED_NODES_MAX) / REPLICAS, MEASURED_NODES / REPLICAS))
+
+
+def node_factors(runs: Runs) -> str | None:
+    """The factor of each kind of client is that of its costliest load."""
+    lines = []
+    for client, loads in CLIENTS.items():
+        factors = [measured_factor(runs, load) or 0 for load in loads]
+        if not all(factors):
+            return None
+        lines.append([client, significant(max(factors), 2)])
+    return table(["clients", "node factor on 12 nodes"], lines, right={1})
+
+
 def throughput(runs: Runs) -> str | None:
     """The throughput that each cluster's CPUs allow."""
     sources = [
@@ -64,23 +98,19 @@ def throughput(runs: Runs) -> str | None:
         Source("shards", "put-256", "CPU", "3 nodes, 256 shards"),
         Source("shards", "get-256", "CPU", "3 nodes, 256 shards"),
         Source("on-disk", "get", "CPU"),
-        *(
-            Source("nodes", load, "CPU", f"{count} nodes, 18 shards")
-            for load in ["put-256", "get-256"]
-            for count in [3, 9]
-        ),
     ]
-    inputs = [median(source.rounds(runs) or [0]) for source in sources]
-    bulk = bulk_costs(runs)
-    if not bulk or not all(inputs):
+    costs = [median(source.rounds(runs) or [0]) for source in sources]
+    bulk, put, get = bulk_costs(runs), measured_factor(runs, "put"), measured_factor(runs, "get")
+    if not (bulk and put and get and all(costs)):
         return None
-    *costs, put_on_three, put_on_nine, get_on_three, get_on_nine = inputs
     costs.append(bulk.load_us_per_mib)
-    put, get = max(put_on_nine / put_on_three, 1), max(get_on_nine / get_on_three, 1)
     factors = [put, put, get, get, put]
-    lines = [["cost, CPU µs", "measured", *map(number, costs)], ["node factor", "measured", *map(number, factors)]]
+    lines = [
+        ["cost, CPU µs", "measured", *map(number, costs)],
+        ["node factor on 12 nodes", "emulated", *map(number, factors)],
+    ]
     for nodes, cores, _ in CLUSTERS:
-        scaled = (cost * (factor if nodes > REPLICAS else 1) for cost, factor in zip(costs, factors, strict=True))
+        scaled = (cost * node_factor(factor, nodes) for cost, factor in zip(costs, factors, strict=True))
         rates = (number(nodes * cores * UTILISATION * 1e6 / cost, 2) for cost in scaled)
         lines.append([f"{nodes} nodes of {cores} cores", "computed", *rates])
     header = ["", "source", "puts/s, dense", "puts/s, sparse", "cached gets/s", "gets/s from disk", "bulk load, MiB/s"]

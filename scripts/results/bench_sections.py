@@ -6,6 +6,7 @@ Not here: rendering a table (bench_tables), the text around a block (docs/result
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from bench_derived import THREE_NODES
 from bench_results import BASELINE, FAILED, KV, REQUESTS, Run
 from bench_tables import Table, caption, exact, render
 from markdown import paragraph
@@ -36,6 +37,30 @@ REDIS_LOADS = {
     "keys": "commands",
     "kv grpc": "kv through gRPC",
 }
+EMULATED_LOADS = {
+    REQUESTS: "operations",
+    "mixed": "90 % gets, zipfian",
+    "batch": "keys in batches of 100 puts",
+    "transaction": "transaction over two shards",
+    "scan": "scan of 10 keys",
+    "put-apps": "put, a client per node",
+    "get-apps": "get, a client per node",
+    "unary-put": "unary put",
+    "unary-get": "unary get",
+    "redis-set": "Redis SET",
+    "redis-get": "Redis GET",
+    "redis-set-leader": "Redis SET to the leader",
+    "redis-set-pipeline": "Redis SET, pipelines of 16",
+    "redis-get-pipeline": "Redis GET, pipelines of 16",
+    "redis-mget": "Redis MGET of 10 keys",
+    "files-12": "file creation, 12 clients",
+    "files-48": "file creation, 48 clients",
+}
+EMULATION = [
+    "**The machines are emulated,** {slowdown} times slower than real time, and a sync takes {sync_us} µs.",
+    "Under the worst load, a node waited for a real core during {lost_percent} % of a round.",
+    "**There were {elections} elections.**",
+]
 FAILOVER = {
     "killed": "`kill -9`",
     "killed with a lease": "`kill -9`, fast failover off",
@@ -100,9 +125,16 @@ def clusters(baseline: str, measure: str = "keys", column: str = "CPU") -> Table
     return Table([measure], [column], systems=(), baseline=baseline, titles=SHORT_LOADS, system_header="cluster")
 
 
-def scaling(baseline: str) -> Section:
-    """Compares the sizes of a cluster. The page omits the mixed load."""
-    return Section([clusters(baseline)], page=[replace(clusters(baseline), loads="get|put")])
+def emulated(baseline: str, size: str, ratio: str, *columns: str) -> Table:
+    return Table(
+        [REQUESTS],
+        ["CPU", "entries", "sends", *columns],
+        systems=(),
+        baseline=baseline,
+        titles=EMULATED_LOADS,
+        system_header=size,
+        ratio_header=ratio,
+    )
 
 
 def redis_peer(baseline: str) -> Table:
@@ -133,6 +165,7 @@ TRANSACTIONS = Table(
     system_header="load",
     titles={REQUESTS: "commits"},
 )
+SHARDS = clusters("3 nodes, 1 shard")
 CONNECTIONS = Table(["memory per connection"], systems=(), load_header="clients", system_header="connections")
 PHASES = Table(["time"], ["rate", "CPU", "peak memory", "stored", "shards"], load_header="phase")
 MIXED_LOAD = Table(
@@ -146,9 +179,16 @@ MIXED_LOAD = Table(
 SECTIONS = {
     "etcd": Section([Table(["keys"], ["p50", "p99", "CPU", "client CPU"], baseline="etcd", titles=LOADS)]),
     "separate-clients": Section([Table(["keys"], ["p50", "p99", "CPU"], baseline="etcd", titles=LOADS)]),
-    "shards": scaling("3 nodes, 1 shard"),
+    "shards": Section([SHARDS], page=[replace(SHARDS, loads="get|put")]),
     "light": Section([clusters("3 nodes, 1 shard", "CPU", "p99")], ["The load is {rate} gets per second."]),
-    "nodes": scaling("3 nodes, 18 shards"),
+    "scale-out": Section(
+        [emulated(THREE_NODES, "cluster", "gain")],
+        [*EMULATION, "For each node, there are {shards_per_node} shards and {callers} callers."],
+    ),
+    "redis-shards": Section(
+        [emulated("1 shard", "database", "ratio", "repeated rounds")],
+        [*EMULATION, "The rounds of file creation are {files_factor} times as long as the others."],
+    ),
     "security": Section([clusters("insecure")]),
     "redis": abridged(
         [

@@ -37,6 +37,7 @@ class Table:
     titles: Mapping[str, str] = field(default_factory=dict)
     load_header: str = "load"
     system_header: str = "system"
+    ratio_header: str = "ratio"
     # The parameter with the figure that a round records if it gave up waiting. Such a figure has no ratio.
     timeout: str | None = None
 
@@ -151,7 +152,7 @@ class _Columns:
         pairs = zip(own, others, strict=True)
         ratios = (None if self.timeout in [*one, *other] else ratio(one, other) for one, other in pairs)
         digits = 3 if self.spec.has_verdicts else 2
-        columns.append(["ratio", *("" if value is None else significant(value, digits) for value in ratios)])
+        columns.append([self.spec.ratio_header, *("" if one is None else significant(one, digits) for one in ratios)])
         if self.spec.has_verdicts:
             columns.append(["verdict", *map(verdict, (run.row(*line) for line in self.lines), others, strict=True)])
         return columns + [self.further(name) for name in self.spec.columns]

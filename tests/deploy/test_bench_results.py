@@ -16,7 +16,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "scripts/results"))
 import bench
 import bench_charts
 import bench_models
-from bench_derived import WHOLE_RUN, with_derived_rows
+from bench_derived import MEAN, MEAN_LOADS, WHOLE_RUN, with_derived_rows
 from bench_goals import GOALS, Goal, Verdict, goal_table, judge, versus
 from bench_results import Conditions, Machine, Row, Run, Runs, Source
 from bench_sections import SECTIONS, UNPUBLISHED, section
@@ -335,6 +335,39 @@ class Overload(unittest.TestCase):
         self.assertIn("| 0.909 | | | **missed** |", goal_table({"overload": overload([100], capacity=110)}))
 
 
+def scale_out(ratios: dict[str, float], measure: str = "requests") -> Run:
+    """Each load has the figure 100 on three nodes, and this multiple of it on twelve."""
+    rows = [
+        row(size, 100 * factor, load=load, measure=measure)
+        for load, ratio in ratios.items()
+        for size, factor in [("3 nodes", 1), ("12 nodes", ratio)]
+    ]
+    return with_derived_rows(Run("scale-out", rows))
+
+
+class ScaleOut(unittest.TestCase):
+    """The gains from more nodes."""
+
+    GAINS = dict.fromkeys(MEAN_LOADS, 3.0) | {"put": 6, "redis-get": 1.5, "redis-set-leader": 40}
+
+    def test_the_geometric_mean_covers_exactly_its_loads(self) -> None:
+        self.assertIn("| geometric mean | 12 nodes | 300 | 3.0 |", section(scale_out(self.GAINS), False))
+        self.assertNotIn(MEAN, section(scale_out({"put": 3}), False))
+
+    def test_one_load_misses_its_goal_although_the_mean_is_met(self) -> None:
+        lines = goal_table({"scale-out": scale_out(self.GAINS | {"get": 3.1})}, only_measured=True).splitlines()
+        self.assertEqual(
+            [line.split(" | ")[0] for line in lines if "**missed**" in line], ["| Redis GET: 12 nodes / 3"]
+        )
+
+    def test_the_page_shows_a_chart_with_a_bar_for_each_load_and_the_mean(self) -> None:
+        files = bench.files({"scale-out": scale_out(self.GAINS)}, lambda path: (DOCS / path).read_text())
+        self.assertIn("(../images/scale-out.svg)", files["results/benchmarks.md"])
+        svg = files["images/scale-out.svg"]
+        self.assertEqual(svg.count('<rect class="largest"'), len(self.GAINS) + 2, "one is the legend")
+        self.assertIn(">1.5 x<", svg)
+
+
 class Models(unittest.TestCase):
     """The sizing models."""
 
@@ -353,10 +386,24 @@ class Models(unittest.TestCase):
         shards = self.costs("shards", {"3 nodes, 8 shards": 20, "3 nodes, 256 shards": 70})
         runs = {"shards": shards, "on-disk": self.bulk("on-disk", 1000, 50, 100)}
         self.assertIsNone(bench_models.throughput(runs), "an input is missing")
-        runs["nodes"] = self.costs("nodes", {"3 nodes, 18 shards": 30, "9 nodes, 18 shards": 60})
+        runs["scale-out"] = scale_out({"put": 4, "get": 0.9}, "CPU")
         text = bench_models.throughput(runs) or ""
         self.assertIn("| 3 nodes of 4 cores | computed | 300,000 | 86,000 | 600,000 | 60,000 | 120 |", text)
-        self.assertIn("| 9 nodes of 8 cores | computed | 900,000 | 260,000 | 3,600,000 |", text)
+        self.assertIn("| 9 nodes of 8 cores | computed | 600,000 | 170,000 | 3,600,000 |", text)
+        self.assertIn("| 100 nodes of 16 cores | computed | 5,000,000 |", text, "the factor is that of 24 nodes")
+
+    def test_a_kind_of_client_has_the_node_factor_of_its_costliest_load(self) -> None:
+        factors = {load: 1.5 for loads in bench_models.CLIENTS.values() for load in loads} | {"redis-get": 2.76}
+        run = scale_out(factors, "CPU")
+        page = bench.files({"scale-out": run}, lambda path: (DOCS / path).read_text())["sizing.md"]
+        self.assertIn("| Redis, to any node | 2.8 |", page)
+        self.assertIsNone(bench_models.node_factors({"scale-out": without(run, "get")}))
+
+    def test_kvctl_capacity_has_the_node_factors_of_the_manual(self) -> None:
+        path = "kv-client/view/src/capacity/node_factor.rs"
+        source, page = (ROOT / path).read_text().partition("#[cfg(test)]")[0], (DOCS / "sizing.md").read_text()
+        published = [re.findall(rf"\| {re.escape(client)} \| (\S+) \|", page)[0] for client in bench_models.CLIENTS]
+        self.assertEqual(re.findall(r"on_twelve: ([\d.]+)", source), published, f"copy the manual's factors to {path}")
 
     def test_the_largest_run_provides_the_bulk_costs_unless_its_replacement_failed(self) -> None:
         large, on_disk = self.bulk("large", 8000, 100, 200), self.bulk("on-disk", 1000, 50, 100)

@@ -17,8 +17,9 @@ use crate::measurements::etcd_api::setup::Setup;
 use crate::measurements::redis::servers::{Peers, Program};
 use crate::measurements::watched::Extent;
 use crate::measurements::{
-    backups, capacity, compression, connections, contention, etcd_api, expiring, failover, footprint, growth, limits,
-    memory_node, overload, payments, redis, rejoin, scaling, security, splitting, transactions, versus, watched,
+    backups, capacity, compression, connections, contention, emulated, etcd_api, expiring, failover, footprint, growth,
+    limits, memory_node, overload, payments, redis, rejoin, scaling, security, splitting, transactions, versus,
+    watched,
 };
 use crate::results::Run;
 use crate::rounds::Rounds;
@@ -28,7 +29,7 @@ use crate::smoke::Size;
 /// For a benchmark that repeats a fixed amount of work.
 const UNTIMED: Option<(u64, f64)> = Some((3, 0.0));
 /// These benchmarks have too many loads for rounds that span the default `flush_interval`, so they shorten it.
-const SHORT_FLUSH_INTERVAL: [&str; 12] = [
+const SHORT_FLUSH_INTERVAL: [&str; 11] = [
     "shards",
     "security",
     "redis",
@@ -36,7 +37,6 @@ const SHORT_FLUSH_INTERVAL: [&str; 12] = [
     "payments",
     "contention",
     "separate-clients",
-    "nodes",
     "backups",
     "watches",
     "etcd-events",
@@ -75,15 +75,15 @@ const fn row(
 }
 
 /// In the order in which they run and are repeated: the README's figures come first. Rounds of 31 s span a node's
-/// default `flush_interval`. The writes of `on-disk` and `dev` fill a memtable within a shorter round.
+/// default `flush_interval`. The writes of `on-disk` and `dev` fill a memtable within a shorter round. The rounds on
+/// emulated machines are in emulated seconds.
 #[rustfmt::skip]
-pub(crate) const BENCHMARKS: [Benchmark; 37] = [
+pub(crate) const BENCHMARKS: [Benchmark; 38] = [
     row("etcd", Standard, 1150, Some((3, 31.0)), "puts, gets, a mix and batches on kv and on etcd"),
     row("shards", Standard, 380, Some((3, 10.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
     row("security", Standard, 390, Some((3, 10.0)), "insecure, secure and encrypted clusters"),
     row("redis", Standard, 950, Some((3, 8.0)), "the Redis port, gRPC, Valkey and Kvrocks, all with synced writes"),
     row("transactions", Standard, 320, Some((3, 8.0)), "cross-shard transactions, and snapshots"),
-    row("nodes", Standard, 285, Some((3, 10.0)), "puts, gets and a mix on 3, 6 and 9 nodes"),
     row("light", Standard, 55, Some((3, 4.0)), "1,000 gets per second on one shard and on 300 shards"),
     row("limits", Standard, 25, Some((3, 1.0)), "machine limits: fsync, RocksDB and gRPC on their own"),
     row("splits", Standard, 100, UNTIMED, "100 shard splits under load"),
@@ -103,6 +103,8 @@ pub(crate) const BENCHMARKS: [Benchmark; 37] = [
     row("separate-clients", Standalone, 150, Some((3, 10.0)), "unary calls from 256 connections, beside etcd"),
     row("capacity", Standalone, 630, UNTIMED, "the predictions of kvctl capacity, compared with real loads"),
     row("overload", Standalone, 180, None, "1, 2 and 10 times the capacity for puts, and the recovery"),
+    row("scale-out", Standalone, 560, Some((3, 0.25)), "3, 6 and 12 emulated machines, with equal clients per node"),
+    row("redis-shards", Standalone, 140, Some((3, 0.25)), "Redis on one shard and on three, on emulated machines"),
     row("growth", Standalone, 420, None, "a cluster grows from 3 to 12 nodes under load, and shrinks again"),
     row("large-data", Standalone, 2700, UNTIMED, "loading, reading, backing up, repairing and deleting a GiB of data"),
     row("dev", Standalone, 150, Some((3, 20.0)), "kv-node --dev: the time to its first writes, and its memory"),
@@ -188,7 +190,6 @@ impl Benchmark {
             "payments" => rounds.repeat(async || payments::measure(lines, rounds).await).await?,
             "contention" => rounds.repeat(async || contention::measure(lines, rounds).await).await?,
             "transactions" => rounds.repeat(async || transactions::measure(lines, rounds).await).await?,
-            "nodes" => scaling::NODES.measure(lines, rounds).await?,
             "light" => scaling::LIGHT.measure(lines, rounds).await?,
             "limits" => rounds.repeat(async || limits::round(rounds.duration).await).await?,
             "splits" => rounds.repeat(async || splitting::measure(lines).await).await?,
@@ -223,6 +224,7 @@ impl Benchmark {
                 let gib = Size { full: arguments.gib, smoke: large::GIB_MIN }.get();
                 large::measure(lines, gib).await?
             }
+            name if emulated::includes(name) => emulated::measure(name, lines, rounds).await?,
             name if etcd_api::includes(name) => {
                 let etcd = (arguments.etcd != "none").then(|| Path::new(&arguments.etcd));
                 let against = arguments.against.as_deref();

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use crate::etcd::Spread;
 use crate::measurements::bulk::large;
 use crate::measurements::bulk::large_data::{self, Selectable, Values};
-use crate::measurements::{etcd_api, failover};
+use crate::measurements::{emulated, etcd_api, failover};
 use crate::ours::Guard;
 use crate::rounds::Rounds;
 use crate::smoke::Size;
@@ -138,6 +138,10 @@ impl Arguments {
     /// Rejects the combinations that depend on the options' values, which clap cannot express.
     pub(crate) fn check(&self) -> Result<()> {
         let is_published = self.publish.is_some();
+        if self.only.iter().any(|name| emulated::includes(name)) {
+            ensure!(!self.encrypt_at_rest, "emulated clusters are insecure: leave out --encrypt-at-rest");
+            ensure!(self.against.is_none(), "compare builds with scripts/bench --emulate BENCHMARK --against DIR");
+        }
         if self.names_etcd_api() {
             let is_insecure = self.guard == Guard::Insecure && !self.encrypt_at_rest;
             ensure!(is_insecure, "the etcd API is measured without TLS: leave out --guard and --encrypt-at-rest");
@@ -253,6 +257,13 @@ mod tests {
         for rest in ["etcd-large", "etcd-list,put-1", "etcd-list --publish docs", "etcd-list --guard secure"] {
             assert!(check(&format!("--against old --only {rest}")).is_err(), "{rest}");
         }
+    }
+
+    #[test]
+    fn emulated_benchmarks_refuse_the_comparisons_of_real_clusters() {
+        check("--only scale-out,redis-shards --publish docs").unwrap();
+        assert!(check("--only scale-out --against old").unwrap_err().to_string().contains("--emulate"));
+        assert!(check("--only redis-shards --encrypt-at-rest").is_err());
     }
 
     #[test]

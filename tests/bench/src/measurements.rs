@@ -2,6 +2,7 @@
 
 pub(crate) mod overload;
 pub(crate) mod growth;
+pub(crate) mod emulated;
 pub(crate) mod bulk;
 pub(crate) mod etcd_api;
 pub(crate) mod capacity;

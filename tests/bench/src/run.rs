@@ -19,7 +19,7 @@ use crate::machine::Machine;
 use crate::measurements::against::Builds;
 use crate::measurements::bulk::large_data;
 use crate::measurements::redis::loads::LOADS;
-use crate::measurements::{connections, etcd_api, limits};
+use crate::measurements::{connections, emulated, etcd_api, limits};
 use crate::renderer;
 use crate::results::{self, Run};
 use crate::shapes::SHAPES;
@@ -92,7 +92,7 @@ async fn dispatch(arguments: &Arguments) -> Result<()> {
     }
     let Some(docs) = &arguments.publish else { return measure_and_print(arguments, &selected, &machine).await };
     ensure!(!machine.commit.is_empty(), "kv-node --version names no commit: pass --commit, or build with scripts/dist");
-    let generates_load = selected.iter().any(|benchmark| !etcd_api::includes(benchmark.name));
+    let generates_load = selected.iter().any(|one| !etcd_api::includes(one.name) && !emulated::includes(one.name));
     ensure!(
         env!("OPT_LEVEL") == "3" || !generates_load,
         "an unoptimised kv-bench would limit the throughput: publish with scripts/bench"

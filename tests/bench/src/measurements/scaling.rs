@@ -1,9 +1,9 @@
-//! Benchmarks how the cost of an operation grows with the number of shards and of nodes.
+//! Benchmarks how the cost of an operation grows with the number of shards.
 //!
 //! Invariants: each layout has its own cluster, so no layout is charged for another's background work; one system is
 //! under load at a time, and every round measures all systems.
 //!
-//! Not here: the tables and the extrapolation to larger clusters (renderer).
+//! Not here: more nodes (emulated); the tables and the extrapolation to larger clusters (renderer).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -29,6 +29,7 @@ pub(crate) const PUT: &str = "put-256";
 pub(crate) const GET: &str = "get-256";
 const MIXED: &str = "mixed-256";
 
+const NODES: usize = 3;
 const KEYSPACE: &str = "scaling";
 /// Keys per batch while preloading kv. Each of several hundred shards still gets several keys per log entry.
 const PRELOAD_BATCH: u64 = 2000;
@@ -36,22 +37,15 @@ const PRELOAD_BATCH: u64 = 2000;
 const TURN_DELAY: Duration = Duration::from_millis(1500);
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The size of a cluster and of the keyspace under load.
+/// The size of the keyspace under load.
 #[derive(Clone, Copy, Debug)]
 struct Layout {
-    nodes: usize,
     shards: u32,
-}
-
-impl Layout {
-    const fn new(nodes: usize, shards: u32) -> Self {
-        Self { nodes, shards }
-    }
 }
 
 impl fmt::Display for Layout {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} nodes, {} shard{}", self.nodes, self.shards, if self.shards == 1 { "" } else { "s" })
+        write!(formatter, "{NODES} nodes, {} shard{}", self.shards, if self.shards == 1 { "" } else { "s" })
     }
 }
 
@@ -67,18 +61,14 @@ pub(crate) struct Comparison {
 
 /// More and more shards on three nodes.
 pub(crate) const SHARDS: Comparison = Comparison {
-    layouts: &[Layout::new(3, 1), Layout::new(3, 8), Layout::new(3, 64), Layout::new(3, 256)],
+    layouts: &[Layout { shards: 1 }, Layout { shards: 8 }, Layout { shards: 64 }, Layout { shards: 256 }],
     loads: &[GET, MIXED, PUT],
     rate: None,
 };
 
-/// The same shards on more and more nodes. Eighteen leaders divide evenly among each number of nodes.
-pub(crate) const NODES: Comparison =
-    Comparison { layouts: &[Layout::new(3, 18), Layout::new(6, 18), Layout::new(9, 18)], ..SHARDS };
-
 /// A light load of reads. It needs long rounds, because the kernel counts CPU time in ticks of 10 ms.
 pub(crate) const LIGHT: Comparison =
-    Comparison { layouts: &[Layout::new(3, 1), Layout::new(3, 300)], loads: &[GET], rate: Some(1000.0) };
+    Comparison { layouts: &[Layout { shards: 1 }, Layout { shards: 300 }], loads: &[GET], rate: Some(1000.0) };
 
 /// A preloaded cluster.
 struct System {
@@ -124,13 +114,13 @@ impl Comparison {
 
 impl System {
     async fn start(lines: &[String], layout: Layout, preload: &Plan) -> Result<Self> {
-        let settings = Settings { lines: lines.to_vec(), ..Settings::default().nodes(layout.nodes).shards(1) };
+        let settings = Settings { lines: lines.to_vec(), ..Settings::default().nodes(NODES).shards(1) };
         let cluster = Cluster::start(settings).await?;
         let request = CreateKeyspaceRequest { name: KEYSPACE.to_owned(), shards: layout.shards, ..Default::default() };
         cluster.admin().await?.create_keyspace(request).await?;
         wait::until("the leaders to spread over the nodes", BALANCE_TIMEOUT, || async {
             let leading: BTreeSet<u64> = leaders(&cluster, KEYSPACE).await?.into_iter().collect();
-            ensure!(leading.len() == layout.nodes.min(layout.shards as usize), "only nodes {leading:?} lead");
+            ensure!(leading.len() == NODES.min(layout.shards as usize), "only nodes {leading:?} lead");
             Ok(())
         })
         .await?;
