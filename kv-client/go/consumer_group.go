@@ -106,11 +106,14 @@ func (c *Client) defineGroup(ctx context.Context, name string, config ConsumerCo
 	}
 }
 
+// partitionsAtOnceMax is how many partitions look up their start position at a time.
+const partitionsAtOnceMax = 16
+
 // startGroup stores the start positions of all partitions in one batch with the given steps.
 func (c *Client) startGroup(ctx context.Context, group *ConsumerGroup, after Position, steps ...Step) (applied bool, err error) {
 	positions := make([]Step, group.Partitions)
 	watches, watching := errgroup.WithContext(ctx)
-	watches.SetLimit(fanOutMax)
+	watches.SetLimit(partitionsAtOnceMax)
 	for n := range positions {
 		watches.Go(func() error {
 			watcher, err := c.watchPartition(watching, group, n, after, KeysOnly())

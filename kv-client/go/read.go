@@ -5,7 +5,6 @@ package kv
 import (
 	"context"
 	"errors"
-	"maps"
 	"math"
 	"math/rand/v2"
 	"slices"
@@ -13,9 +12,9 @@ import (
 	"time"
 
 	"example.com/kv/internal/execute"
+	"example.com/kv/internal/fanout"
 	"example.com/kv/internal/pb"
 	"example.com/kv/internal/routes"
-	"golang.org/x/sync/errgroup"
 )
 
 const (
@@ -23,8 +22,6 @@ const (
 	groupKeysMax = 4096
 	// groupBytesMax is the room of a batch for keys.
 	groupBytesMax = 4 << 20
-	// fanOutMax is how many shards one call reads at a time.
-	fanOutMax = 16
 )
 
 // ReadMode is the consistency level of a read. The default is [Linearizable]. If several are passed, the last applies.
@@ -133,26 +130,22 @@ func (c *Client) GetMany(ctx context.Context, keys []string, mode ...ReadMode) (
 		if failure != nil {
 			return nil, failed(failure)
 		}
-		groups := byShard(known, missing)
+		parts := byShard(known, missing)
 		missing = nil
-		reads, ctx := errgroup.WithContext(ctx)
-		reads.SetLimit(fanOutMax)
-		for _, group := range groups {
-			reads.Go(func() error {
-				entries, err := c.getInHalves(ctx, group, lastMode(mode))
-				mu.Lock()
-				defer mu.Unlock()
-				if errors.Is(err, errCrossShard) {
-					missing = append(missing, group...)
-					return nil
-				}
-				for _, entry := range entries {
-					found[string(entry.GetKey())] = entry
-				}
-				return err
-			})
-		}
-		if err := reads.Wait(); err != nil {
+		err := fanout.Run(ctx, parts, func(ctx context.Context, group []string) error {
+			entries, err := c.getInHalves(ctx, group, lastMode(mode))
+			mu.Lock()
+			defer mu.Unlock()
+			if errors.Is(err, errCrossShard) {
+				missing = append(missing, group...)
+				return nil
+			}
+			for _, entry := range entries {
+				found[string(entry.GetKey())] = entry
+			}
+			return err
+		})
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -164,17 +157,27 @@ func (c *Client) GetMany(ctx context.Context, keys []string, mode ...ReadMode) (
 }
 
 // byShard cuts keys into requests. Those of no known shard stay together, and their request finds out more.
-func byShard(known *routes.Routes, keys []string) (groups [][]string) {
+func byShard(known *routes.Routes, keys []string) (parts []fanout.Part) {
 	open, bytes := map[*routes.Route][]string{}, map[*routes.Route]int{}
+	cut := func(route *routes.Route) {
+		part := fanout.Part{Keys: open[route]}
+		if route != nil {
+			part.Node = route.Leader.Load()
+		}
+		parts = append(parts, part)
+	}
 	for _, key := range keys {
 		route := known.Of(key)
 		if len(open[route]) == groupKeysMax || len(open[route]) > 0 && bytes[route]+len(key) > groupBytesMax {
-			groups = append(groups, open[route])
+			cut(route)
 			open[route], bytes[route] = nil, 0
 		}
 		open[route], bytes[route] = append(open[route], key), bytes[route]+len(key)
 	}
-	return slices.AppendSeq(groups, maps.Values(open))
+	for route := range open {
+		cut(route)
+	}
+	return parts
 }
 
 // getInHalves asks for fewer keys if one answer does not hold their values.

@@ -58,6 +58,10 @@ final class Fake implements AutoCloseable {
         return list("nodes " + count, "endpoints").toArray(String[]::new);
     }
 
+    String[] nodes(int count, int shards) {
+        return list("nodes " + count + " shards=" + shards, "endpoints").toArray(String[]::new);
+    }
+
     List<String> sent(int count) {
         return list("sent " + count, "sent");
     }

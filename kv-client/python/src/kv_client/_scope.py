@@ -5,11 +5,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from time import monotonic
 
 from ._core import Core
+from ._fan_out import Demand, FanOut
 from ._route_cache import RouteCache
 from ._waiting import ASYNCIO, Wait
-
-FAN_OUT_MAX = 16
-"""Requests of one call that are under way at once."""
 
 
 class Scope:
@@ -35,26 +33,43 @@ class Scope:
         if seconds > 0:
             await self.wait(monotonic() + seconds, self.core.closed)
 
-    async def each[T, R](self, items: Sequence[T], read: Callable[[Scope, T], Awaitable[R]]) -> list[R]:
+    async def each[T, R](
+        self,
+        items: Sequence[T],
+        read: Callable[[Scope, T], Awaitable[R]],
+        demand_of: Callable[[T], Demand] = lambda _: Demand(),
+    ) -> list[R]:
         """Reads at the same time. A thread cannot do that by itself, so it is done in the background."""
         if len(items) < 2:
             return [await read(self, item) for item in items]
-        job = self.core.background.spawn(self.behind()._gather(items, read))
+        fan_out = FanOut[int]()
+        for index, item in enumerate(items):
+            fan_out.add(demand_of(item), index)
+        behind = self.behind()
+        job = self.core.background.spawn(_gather(fan_out, lambda index: read(behind, items[index])))
         try:
             return await job.result(self.wait)
         finally:
             job.cancel()
 
-    async def _gather[T, R](self, items: Sequence[T], read: Callable[[Scope, T], Awaitable[R]]) -> list[R]:
-        room = asyncio.Semaphore(FAN_OUT_MAX)
 
-        async def one(item: T) -> R:
-            async with room:
-                return await read(self, item)
-
-        tasks = [asyncio.create_task(one(item)) for item in items]
-        try:
-            return await asyncio.gather(*tasks)
-        finally:
-            for task in tasks:
-                task.cancel()
+async def _gather[R](fan_out: FanOut[int], read: Callable[[int], Awaitable[R]]) -> list[R]:
+    """Reads each index as soon as it may start. The first error cancels the other reads."""
+    results: dict[int, R] = {}
+    in_flight: dict[asyncio.Future[R], tuple[Demand, int]] = {}
+    finished = asyncio.Queue[asyncio.Future[R]]()
+    try:
+        while True:
+            for demand, index in iter(fan_out.start, None):
+                task: asyncio.Future[R] = asyncio.ensure_future(read(index))
+                task.add_done_callback(finished.put_nowait)
+                in_flight[task] = demand, index
+            if not in_flight:
+                return [results[index] for index in range(len(results))]
+            task = await finished.get()
+            demand, index = in_flight.pop(task)
+            results[index] = task.result()
+            fan_out.finish(demand)
+    finally:
+        for task in in_flight:
+            task.cancel()

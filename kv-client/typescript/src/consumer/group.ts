@@ -10,7 +10,7 @@ import type { Batch, BatchResult, CallOptions, Data, Entry, Operation } from "..
 import { invalid } from "../errors.js";
 import { SLOTS, toBinary } from "../keys.js";
 import { Queue } from "../lock.js";
-import { FAN_OUT_MAX, get } from "../requests/read.js";
+import { get } from "../requests/read.js";
 import { Watch, type WatchOptions } from "../requests/watch.js";
 import { batch } from "../requests/write.js";
 import type { Scope } from "../scope.js";
@@ -24,6 +24,9 @@ const PARTITIONS = 8;
 
 /** Each partition costs a watch and a lock. */
 const PARTITIONS_MAX = 256;
+
+/** How many partitions one call works on at a time. */
+const PARTITIONS_AT_ONCE_MAX = 16;
 
 export interface ResetConsumerOptions extends CallOptions {
     /** Starts a new or reset group at the `position` of a watch of the same keys, instead of now. */
@@ -134,8 +137,10 @@ export class Group {
     /** Runs a bounded number of calls at once. */
     async mapPartitions<T>(work: (partition: number) => Promise<T>): Promise<T[]> {
         const results: T[] = [];
-        for (let first = 0; first < this.partitions.length; first += FAN_OUT_MAX) {
-            results.push(...(await Promise.all(this.partitions.slice(first, first + FAN_OUT_MAX).map(work))));
+        for (let first = 0; first < this.partitions.length; first += PARTITIONS_AT_ONCE_MAX) {
+            results.push(
+                ...(await Promise.all(this.partitions.slice(first, first + PARTITIONS_AT_ONCE_MAX).map(work))),
+            );
         }
         return results;
     }

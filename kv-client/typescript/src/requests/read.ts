@@ -10,9 +10,7 @@ import { BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX } from "../limits.js";
 import type { Route, Routes } from "../routes.js";
 import type { Scope } from "../scope.js";
 import type { Deadline } from "../waiting.js";
-
-/** So many requests of one call are under way at once. */
-export const FAN_OUT_MAX = 16;
+import { FanOut } from "./fan-out.js";
 
 /** How to read. */
 export interface Reading {
@@ -53,21 +51,24 @@ export async function getMany(
 ): Promise<{ found: Map<Binary, pb.KeyValue>; isAtOnce: boolean }> {
     const found = new Map<Binary, pb.KeyValue>();
     const distinct = [...new Map(keys.map((key) => [toBinary(key), key])).values()];
-    const groups = byShard(await knownRoutes(scope, reading.deadline), distinct);
+    const fanOut = new FanOut();
+    const add = (groups: Buffer[][]): void => {
+        for (const group of groups) {
+            fanOut.add({ node: scope.routes.known?.of(group[0] ?? NO_BYTES)?.leader ?? 0n, keys: group });
+        }
+    };
+    add(byShard(await knownRoutes(scope, reading.deadline), distinct));
     let requests = 0;
-    const readGroup = async (group: Buffer[]): Promise<void> => {
+    await fanOut.run(async (group) => {
         try {
             for (const entry of await getTogether(scope, group, reading)) {
                 found.set(toBinary(entry.key), entry);
             }
             requests++;
         } catch (error) {
-            groups.push(...divide(scope, group, error));
+            add(divide(scope, group, error));
         }
-    };
-    while (groups.length > 0) {
-        await Promise.all(groups.splice(0, FAN_OUT_MAX).map(readGroup));
-    }
+    });
     return { found, isAtOnce: requests < 2 };
 }
 

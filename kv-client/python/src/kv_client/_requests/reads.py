@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from .. import _arguments as arguments
 from .._core import Deadline
 from .._execute import Kind, Request, known_routes
+from .._fan_out import Demand
 from .._generated import messages as pb
 from .._routes import Routes
 from .._scope import Scope
@@ -63,9 +64,14 @@ async def get_many(scope: Scope, keys: Iterable[Data], read: Read, deadline: Dea
             raise
         return []
 
+    def demand_of(part: list[bytes]) -> Demand:
+        routes = scope.routes.known
+        route = routes.of(part[0]) if routes else None
+        return Demand(route.leader if route else 0, len(part))
+
     parts = _by_shard(await known_routes(scope, deadline), sorted(set(wanted))) if wanted else []
     while parts:
-        parts = [part for again in await scope.each(parts, read_part) for part in again]
+        parts = [part for again in await scope.each(parts, read_part, demand_of) for part in again]
     return [found.get(key) for key in wanted]
 
 

@@ -4,9 +4,7 @@ import static java.util.Objects.requireNonNull;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 import static java.util.concurrent.CompletableFuture.failedFuture;
 
-import java.util.ArrayDeque;
 import java.util.ArrayList;
-import java.util.Deque;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
@@ -21,13 +19,10 @@ final class GetMany {
     /** Of one request. */
     static final int KEYS_MAX = 4096;
 
-    private static final int BYTES_MAX = 4 << 20;
-    private static final int FAN_OUT_MAX = 16;
-
     private final Requests requests;
     private final Map<Bytes, Entry> found = new HashMap<>();
     private final List<Bytes> ungrouped;
-    private final Deque<List<Bytes>> groups = new ArrayDeque<>();
+    private final FanOut fanOut = new FanOut();
 
     private GetMany(Requests requests, List<Bytes> keys) {
         this.requests = requests;
@@ -64,16 +59,21 @@ final class GetMany {
     }
 
     private CompletableFuture<Optional<Map<Bytes, Entry>>> round(Job job) {
-        if (ungrouped.isEmpty() && groups.isEmpty()) {
+        if (ungrouped.isEmpty()) {
             return completedFuture(Optional.of(found));
         }
         return requests.scope().await(job, requests.deadline()).thenCompose(routes -> {
             group(routes);
-            List<CompletableFuture<Boolean>> reads = new ArrayList<>();
-            for (int more = Math.min(groups.size(), FAN_OUT_MAX); more > 0; more--) {
-                reads.add(read(job, groups.remove()));
+            return job.nested(this::readAll).thenApply(all -> Optional.empty());
+        });
+    }
+
+    /** The first error stops the job, and with it the other reads. */
+    private CompletableFuture<Boolean> readAll(Job job) {
+        return fanOut.run(part -> read(job, part)).whenComplete((done, error) -> {
+            if (error != null) {
+                job.stop(KvException.cancelled());
             }
-            return Futures.all(reads).thenApply(all -> Optional.empty());
         });
     }
 
@@ -86,14 +86,29 @@ final class GetMany {
                     .add(key);
         }
         ungrouped.clear();
-        groups.addAll(shards.values());
+        for (List<Bytes> keys : shards.values()) {
+            Routes.Route route = routes.of(keys.getFirst());
+            add(route == null ? 0 : route.leader, keys);
+        }
     }
 
-    private CompletableFuture<Boolean> read(Job job, List<Bytes> keys) {
+    /** Adds the keys of one shard in parts that fit one request each. */
+    private void add(long node, List<Bytes> keys) {
         if (keys.size() > KEYS_MAX
-                || (keys.size() > 1 && keys.stream().mapToLong(Bytes::size).sum() > BYTES_MAX)) {
-            return halve(keys);
+                || (keys.size() > 1 && keys.stream().mapToLong(Bytes::size).sum() > FanOut.PART_BYTES_MAX)) {
+            addHalves(node, keys);
+        } else {
+            fanOut.add(new FanOut.Part(node, keys));
         }
+    }
+
+    private void addHalves(long node, List<Bytes> keys) {
+        add(node, keys.subList(0, keys.size() / 2));
+        add(node, keys.subList(keys.size() / 2, keys.size()));
+    }
+
+    private CompletableFuture<Boolean> read(Job job, FanOut.Part part) {
+        List<Bytes> keys = part.keys();
         var read = together(requests, keys).run(job).thenApply(entries -> {
             entries.forEach(entry -> found.put(entry.key(), entry));
             return true;
@@ -103,13 +118,11 @@ final class GetMany {
                 // The shard was split meanwhile.
                 return completedFuture(ungrouped.addAll(keys));
             }
-            return keys.size() > 1 && isTooMuch(error) ? halve(keys) : failedFuture(error);
+            if (keys.size() == 1 || !isTooMuch(error)) {
+                return failedFuture(error);
+            }
+            addHalves(part.node(), keys);
+            return completedFuture(true);
         });
-    }
-
-    private CompletableFuture<Boolean> halve(List<Bytes> keys) {
-        groups.add(keys.subList(0, keys.size() / 2));
-        groups.add(keys.subList(keys.size() / 2, keys.size()));
-        return completedFuture(true);
     }
 }
