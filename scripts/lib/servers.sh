@@ -19,7 +19,7 @@ CERT_MANAGER_MODULE=github.com/cert-manager/cert-manager@v1.19.1
 CRD_DIRECTORY="$TOOLS/crds-${PROMETHEUS_OPERATOR_MODULE#*@}-${CERT_MANAGER_MODULE#*@}"
 # Packages of conda-forge, as NAME-VERSION, whose programs the tests find on the PATH.
 SERVERS_ON_PATH=(kubernetes-server-1.34.3 etcd-3.4.16 minio-server-2025.01.20.14.49.07 seaweedfs-4.18 rclone-1.73.3)
-SERVERS_ON_PATH+=(kubernetes-client-1.34.3 "kubernetes-helm-$HELM_VERSION" docker-compose-5.5.1 actionlint-1.7.12)
+SERVERS_ON_PATH+=(kubernetes-client-1.34.3 "kubernetes-helm-$HELM_VERSION" docker-compose-5.5.1 actionlint-1.7.12 vault-2.0.1)
 # Packages that conflict with those of the tests, and so have Python environments of their own.
 ETCD_REQUIREMENTS="$ETCD_CLIENTS/requirements.txt"
 PATRONI_REQUIREMENTS="$ETCD_CLIENTS/patroni/requirements.txt"
