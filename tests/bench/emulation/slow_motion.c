@@ -193,7 +193,9 @@ int pthread_cond_wait(pthread_cond_t *condition, pthread_mutex_t *mutex) {
 
 int pthread_cond_timedwait(pthread_cond_t *condition, pthread_mutex_t *mutex, const struct timespec *time) {
     if (!page) attach();
-    return wait_for_condition(condition, mutex, nanos(time) - page->wall_offset);
+    /* A condition variable's clock cannot be queried. Only a monotonic time can precede the machine's boot date. */
+    int64_t deadline = nanos(time), offset = deadline < page->wall_offset ? 0 : page->wall_offset;
+    return wait_for_condition(condition, mutex, deadline - offset);
 }
 
 static void count_send(void) {
