@@ -145,7 +145,8 @@ class SlowMotion(unittest.TestCase):
 
     @long_tier("every load runs in slow motion, on two clusters")
     def test_every_load_completes_operations_without_failures(self) -> None:
-        options = ["--nodes=4", "--rounds=1", "--seconds=0.1", "--callers=16", f"--loads={','.join(LOADS)}", "--json"]
+        sizes = ["--nodes=4", "--shards-per-node=1", "--rounds=1", "--seconds=0.1", "--callers=16"]
+        options = [*sizes, f"--loads={','.join(LOADS)}", "--json"]
         command = [sys.executable, "-B", str(PROGRAM), "scale-out", *options]
         done = subprocess.run(command, capture_output=True, text=True, timeout=10 * HANG_SECONDS, check=False)
         self.assertEqual(done.returncode, 0, done.stderr)
