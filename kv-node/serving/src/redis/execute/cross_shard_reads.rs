@@ -62,6 +62,8 @@ impl ObservedReplica {
 /// The unlocked rows of replicas that have just caught up.
 struct ReplicaRows {
     reader: RowReader,
+    /// Makes requests.
+    leaders: RowReader,
     space: Space,
     /// In key order.
     replicas: Vec<ObservedReplica>,
@@ -103,15 +105,10 @@ impl Rows for ReplicaRows {
     }
 
     fn absence_versions(&self, keys: &[Bytes]) -> Result<Vec<u64>> {
-        let version_of = |key: &Bytes| {
-            let encoded = self.space.encode(key);
-            let replica = &self.replica_of(&encoded)?.local.replica;
-            // Only the leader's versions can be conditions of a commit.
-            let version = replica.is_leader().then(|| replica.absence_version(&encoded)).flatten();
-            let version = version.ok_or(CommandError::Unreadable)?;
-            if self.get(key)?.is_none() { Ok(version) } else { Err(CommandError::Torn) }
-        };
-        keys.iter().map(version_of).collect()
+        // Only the leader's versions can be conditions of a commit. WATCH is correct even if its keys' versions are from
+        // different times: it takes effect at the last, unless one has changed by then and so aborts the transaction.
+        self.is_ahead.set(true);
+        self.leaders.absence_versions(keys)
     }
 
     fn keys(&self, _: &Among, _: Option<&Position>, _: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
@@ -196,6 +193,7 @@ impl Executor {
         let large_round = Arc::clone(&database.large_round);
         let rows = ReplicaRows {
             space: database.space,
+            leaders: RowReader::new(database.clone(), None),
             reader: RowReader::new(database, None),
             replicas,
             now: Cell::new(self.round_time(None)?),

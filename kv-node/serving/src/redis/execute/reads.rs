@@ -1,7 +1,7 @@
 //! Serves read-only Redis jobs on a shard's leader, without queueing behind its execution rounds.
 //!
 //! The leader confirms its leadership once for a job batch (ReadIndex), and then reads its replica. Jobs that need
-//! another shard, a locked key or an expiry run as an ordinary round. That round first runs beside the shard's queue,
+//! another shard, an expiry, or a key that stays locked run as an ordinary round. That round first runs beside the shard's queue,
 //! and joins the queue only after a conflict. If it keeps conflicting, its jobs are read one at a time
 //! (`serial_reads`).
 //!
@@ -13,11 +13,13 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use kv_node_state::errors::deadline;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::redis::v1::Job;
@@ -36,6 +38,9 @@ use super::{Executor, JobResponses};
 
 /// The number of keys per job that decide whether reading locally is worth a try.
 const PROBED_KEYS_MAX: usize = 16;
+
+/// How often a job is read without a round. Each attempt takes about as long as a commit, and two commits release a lock.
+const DIRECT_ATTEMPTS_MAX: usize = 4;
 
 /// A connection has advanced if 1/N of its jobs in a batch were answered. That bounds the batches of a deep pipeline.
 const ADVANCE_DIVISOR: usize = 16;
@@ -87,9 +92,12 @@ impl CurrentRows for LeaderRows {
     }
 }
 
-/// Returns the indexes of the unanswered jobs that need a round. With `skips_advanced`, a connection that got a fair share
-/// of its answers sends its other jobs again instead, because they may only have followed a job that met a write.
-fn jobs_for_round(jobs: &[Job], answers: &[Option<JobResponse>], skips_advanced: bool) -> Vec<usize> {
+/// Returns the indexes of the unanswered jobs to read again at once. With `skips_advanced`, a connection that got a fair
+/// share of its answers sends its other jobs with the next batch instead, because they may only have followed a job that met a write.
+fn jobs_to_repeat(jobs: &[Job], answers: &[Option<JobResponse>], skips_advanced: bool) -> Vec<usize> {
+    if answers.iter().all(Option::is_some) {
+        return Vec::new();
+    }
     let mut counts = BTreeMap::<_, (usize, usize)>::new();
     for (job, answer) in jobs.iter().zip(answers) {
         let (answered, all) = counts.entry(job.connection).or_default();
@@ -97,9 +105,9 @@ fn jobs_for_round(jobs: &[Job], answers: &[Option<JobResponse>], skips_advanced:
     }
     let has_advanced =
         |job: &Job| counts.get(&job.connection).is_some_and(|(answered, all)| answered * ADVANCE_DIVISOR >= *all);
-    let needs_round = |job, answer: &Option<_>| answer.is_none() && !(skips_advanced && has_advanced(job));
+    let is_repeated = |job, answer: &Option<_>| answer.is_none() && !(skips_advanced && has_advanced(job));
     let indexed = jobs.iter().zip(answers).enumerate();
-    indexed.filter(|(_, (job, answer))| needs_round(job, answer)).map(|(index, _)| index).collect()
+    indexed.filter(|(_, (job, answer))| is_repeated(job, answer)).map(|(index, _)| index).collect()
 }
 
 impl Executor {
@@ -111,28 +119,48 @@ impl Executor {
         until: Instant,
     ) -> JobResponses {
         let is_cross_shard = queue_id.shard == QueueShard::CrossShard;
-        let mut answers = if is_cross_shard {
-            self.read_replicas(queue_id, &job_batch, until).boxed().await?
-        } else {
-            self.read_locally(queue_id, &job_batch, until).boxed().await?
-        };
-        let deferred = if answers.iter().all(Option::is_some) {
-            Vec::new()
-        } else {
-            jobs_for_round(&job_batch.jobs, &answers, is_cross_shard)
-        };
-        let jobs = deferred.iter().filter_map(|index| job_batch.jobs.get(*index)).cloned().collect();
-        // Reads may be repeated, so the batch needs no name.
-        if !deferred.is_empty() {
-            let later = self.read_in_round(queue_id, Arc::new(JobBatch { jobs, ..JobBatch::default() }), until);
-            for (index, later) in deferred.into_iter().zip(later.boxed().await?) {
+        let mut answers = self.read_directly(queue_id, &job_batch, until).await?;
+        for attempt in 1.. {
+            let deferred = jobs_to_repeat(&job_batch.jobs, &answers, is_cross_shard);
+            if deferred.is_empty() {
+                break;
+            }
+            // Reads may be repeated, so the batch needs no name.
+            let jobs = deferred.iter().filter_map(|index| job_batch.jobs.get(*index)).cloned().collect();
+            let rest = Arc::new(JobBatch { jobs, ..JobBatch::default() });
+            // A follower learns only from a ReadIndex that a lock was released, so it does not wait.
+            let is_direct = attempt < DIRECT_ATTEMPTS_MAX
+                && (is_cross_shard
+                    || (attempt == 1 && self.await_locks(queue_id, slice::from_ref(&rest)).boxed().await));
+            let later = if is_direct {
+                self.read_directly(queue_id, &rest, until).await?
+            } else {
+                self.read_in_round(queue_id, rest, until).boxed().await?
+            };
+            for (index, later) in deferred.into_iter().zip(later) {
                 if let Some(answer) = answers.get_mut(index) {
                     *answer = later;
                 }
             }
+            if !is_direct {
+                break;
+            }
         }
         answers.resize(job_batch.jobs.len(), None);
         Ok(answers)
+    }
+
+    fn read_directly<'a>(
+        &'a self,
+        queue_id: ShardQueueId,
+        job_batch: &'a Arc<JobBatch>,
+        until: Instant,
+    ) -> BoxFuture<'a, JobResponses> {
+        if queue_id.shard == QueueShard::CrossShard {
+            self.read_replicas(queue_id, job_batch, until).boxed()
+        } else {
+            self.read_locally(queue_id, job_batch, until).boxed()
+        }
     }
 
     /// Evaluates reads in an execution round, and repeats them until a round is valid.
@@ -175,7 +203,7 @@ impl Executor {
     /// Returns the responses to a prefix of the jobs, with `None` for each job that needs an execution round.
     async fn read_locally(&self, queue_id: ShardQueueId, job_batch: &Arc<JobBatch>, until: Instant) -> JobResponses {
         let defer_all = || Ok(vec![None; job_batch.jobs.len()]);
-        let database = self.databases.open(queue_id.database, std::slice::from_ref(job_batch), until).await?;
+        let database = self.databases.open(queue_id.database, slice::from_ref(job_batch), until).await?;
         let Some(replica) = self.local(queue_id)? else { return defer_all() };
         let current_view = || replica.read(ReadMode::Stale { max_staleness: None });
         let Ok(view) = current_view().await else { return defer_all() };
@@ -218,14 +246,14 @@ mod tests {
         let jobs = [1, 1, 2, 2, 3].map(|connection| Job { connection, ..Job::default() });
         // The last job was not evaluated at all.
         let answers = [Some(Reply::OK.into()), None, None, None];
-        assert_eq!(jobs_for_round(&jobs, &answers, true), [2, 3]);
-        assert_eq!(jobs_for_round(&jobs, &answers, false), [1, 2, 3]);
+        assert_eq!(jobs_to_repeat(&jobs, &answers, true), [2, 3]);
+        assert_eq!(jobs_to_repeat(&jobs, &answers, false), [1, 2, 3]);
     }
 
     #[test]
     fn a_deep_pipeline_that_barely_advances_needs_a_round() {
         let mut answers = vec![None; ADVANCE_DIVISOR + 1];
         answers[0] = Some(Reply::OK.into());
-        assert_eq!(jobs_for_round(&vec![Job::default(); answers.len()], &answers, true).len(), ADVANCE_DIVISOR);
+        assert_eq!(jobs_to_repeat(&vec![Job::default(); answers.len()], &answers, true).len(), ADVANCE_DIVISOR);
     }
 }

@@ -144,6 +144,7 @@ impl Executor {
         let mut left = Vec::new();
         // The time that a batch waited behind successful rounds does not count against it.
         let mut last_success = None;
+        let mut has_waited = false;
         loop {
             let mut capacity = 0..ROUND_JOB_BATCHES_MAX;
             let Some(mut taken) = self.job_batches.next(queue_id, left, |_| capacity.next().is_some()) else { return };
@@ -157,7 +158,13 @@ impl Executor {
             if let Some(at) = last_success {
                 deadline.renew(at);
             }
-            let job_batches = taken.iter().map(|waiting| Arc::clone(&waiting.job_batch)).collect();
+            let job_batches: Arc<[_]> = taken.iter().map(|waiting| Arc::clone(&waiting.job_batch)).collect();
+            has_waited = !has_waited && self.await_locks(queue_id, &job_batches).await;
+            if has_waited {
+                // The batches that have arrived meanwhile join this round.
+                left = taken;
+                continue;
+            }
             let has_withdrawal = || taken.iter().any(|waiting| waiting.answers.is_closed());
             let answered = self.round(queue_id, job_batches, deadline.at(), has_withdrawal).await;
             if !answered.as_ref().is_ok_and(Vec::is_empty) {

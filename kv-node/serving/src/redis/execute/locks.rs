@@ -1,0 +1,46 @@
+//! Lets Redis jobs wait for the locks of a cross-shard transaction on their shard's leader.
+//!
+//! A transaction is acknowledged once it is prepared, so the client's next commands usually meet its locks. A round that
+//! read past them would conflict, and a read would need a round.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_node_state::router::Space;
+use kv_raft::data_engine::ReadKeys;
+use kv_raft::replica::Replica;
+use kv_redis::node::ShardQueueId;
+use kv_values::round::{JobBatch, read_keys};
+use kv_values::rows::{head_key, keyspace};
+use tokio::time::timeout;
+
+use super::Executor;
+
+/// Many times the two commits that release a lock. A lock that is held for longer belongs to a large or stalled transaction.
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// Further keys are not examined.
+const KEYS_MAX: usize = 1024;
+
+fn locked_keys(replica: &Replica, space: Space, job_batches: &[Arc<JobBatch>]) -> Vec<Bytes> {
+    let keys = job_batches.iter().flat_map(|job_batch| &job_batch.jobs).flat_map(read_keys).take(KEYS_MAX);
+    keys.map(|key| space.encode(&head_key(key))).filter(|key| replica.is_write_locked(key)).collect()
+}
+
+impl Executor {
+    /// Waits briefly for the transactions that write a key which these jobs read. Returns whether there were any.
+    pub(super) async fn await_locks(&self, queue_id: ShardQueueId, job_batches: &[Arc<JobBatch>]) -> bool {
+        let replica = queue_id.shard.id().and_then(|shard| self.shared().host.replica(shard));
+        let Some(replica) = replica.filter(|replica| !replica.is_unlocked() && replica.is_leader()) else {
+            return false;
+        };
+        let Ok(space) = self.databases.space(keyspace(queue_id.database)) else { return false };
+        let locked = locked_keys(&replica, space, job_batches);
+        let locked: Vec<&[u8]> = locked.iter().map(AsRef::as_ref).collect();
+        if !locked.is_empty() {
+            let _ = timeout(LOCK_WAIT_MAX, replica.settled(ReadKeys::Keys(&locked), None)).await;
+        }
+        !locked.is_empty()
+    }
+}
