@@ -12,6 +12,7 @@
 
 mod begin;
 mod routing;
+mod watch;
 mod caching;
 mod count;
 mod ordering;
@@ -50,7 +51,7 @@ use self::wire::{Backlog, Wire};
 use crate::awaited::Push;
 use crate::client::{Port, Settings};
 use crate::commands::Command;
-use crate::failure::{Failure, Result, UNANSWERED, error};
+use crate::failure::{Failure, Result, error};
 use crate::node::PendingJobs;
 use crate::pipeline::{Dependency, Pipeline};
 use crate::request::Decoded;
@@ -150,7 +151,7 @@ enum RequestState {
     /// A read whose result arrives through the job of an earlier request.
     Grouped,
     /// A WATCH command and its keys.
-    Watch(PendingJobs, Vec<Bytes>),
+    Watch(BoxFuture<'static, Result<JobResponse>>, Vec<Bytes>),
     /// A read that runs again, for lack of memory.
     Repeat(BoxFuture<'static, Result<JobResponse>>),
     Task(BoxFuture<'static, Result<Reply>>),
@@ -417,7 +418,7 @@ impl Connection {
             RequestState::Watch(pending, keys) => {
                 let received = ready!(pending.poll_unpin(context));
                 self.watches -= 1;
-                let answer = received.map_err(|_| UNANSWERED)??.into_single();
+                let answer = received?;
                 *lookups = answer.lookups;
                 self.session.shared.publish(answer.publications);
                 Poll::Ready(self.transaction.watch(self.settings.database, keys, answer.reply))

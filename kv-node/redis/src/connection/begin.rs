@@ -13,12 +13,11 @@ use kv_values::spec::Effect;
 
 use super::admission::{admit, submit_to};
 use super::timeout::Burst;
-use super::{Connection, InFlightRequest, RequestState};
+use super::{Connection, InFlightRequest, RequestState, watch};
 use crate::blocking;
 use crate::client::ReplyMode;
 use crate::commands::{self, Command, Handler};
 use crate::failure::{Failure, OUT_OF_MEMORY, Result, error};
-use crate::node::ShardQueueId;
 use crate::pipeline::Dependency;
 use crate::request::{Decoded, Request};
 use crate::session::{Session, job};
@@ -201,11 +200,9 @@ impl Connection {
             Handler::Watch if is_open => RequestState::Done(Err(error("ERR WATCH inside MULTI is not allowed"))),
             Handler::Watch => {
                 let keys = command.args(&words).rest().to_vec();
-                let queue_id = self.queue_id_of(dependency, keys.first());
-                let submit = move |session: &Session, job| {
-                    Ok(RequestState::Watch(session.shared.node.submit(queue_id, vec![job]), keys))
-                };
-                let work = admit(&self.session, queue_id.database, job(words), submit)?;
+                let database = self.settings.database;
+                let submit = move |session: &Session, job| Ok(watch::submit(session, database, dependency, job, keys));
+                let work = admit(&self.session, database, job(words), submit)?;
                 self.watches += usize::from(matches!(work, RequestState::Watch(..)));
                 work
             }
@@ -234,10 +231,6 @@ impl Connection {
         for (command, words) in commands.filter(|(command, _)| !command.is_admin()) {
             self.session.shared.monitors.show(&self.session.client, self.settings.database, command.spec.name, words);
         }
-    }
-
-    fn queue_id_of(&self, dependency: Dependency, key: Option<&Bytes>) -> ShardQueueId {
-        if let Dependency::Job(queue_id) = dependency { queue_id } else { self.queue_id(key) }
     }
 
     fn start_job(

@@ -7,6 +7,7 @@
 //! | of a pipeline that keeps switching between shards | cross-shard |
 //! | with a later key in a shard without a leader | cross-shard |
 //! | reads several shards, on a node that has all replicas | cross-shard |
+//! | WATCH of a few keys in several shards | one for each shard (`watch`) |
 //! | writes several shards, and names a key on which rounds have conflicted | that key's shard |
 //!
 //! Not here: the order among the jobs of a connection (`pipeline`).
@@ -19,6 +20,7 @@ use kv_proto::slot::{SLOTS, Slot};
 use kv_values::spec::Effect;
 
 use super::Connection;
+use super::watch::DIVIDED_KEYS_MAX;
 use crate::commands::{self, Command, Handler};
 use crate::node::ShardQueueId;
 use crate::pipeline::Dependency;
@@ -63,6 +65,7 @@ impl Connection {
                 let queue_id = queue_id.unwrap_or_else(|| self.queue_id(self.transaction.first_key()));
                 self.pipeline.dependency(queue_id, only_reads)
             }
+            Handler::Watch if self.is_divided_watch(command, words) => Dependency::Alone,
             Handler::Job | Handler::Watch if self.is_plain(command, words) => {
                 let only_reads = command.spec.effect == Effect::Reads;
                 if words.len() > 2
@@ -87,6 +90,14 @@ impl Connection {
             | Handler::Later(_)
             | Handler::Reset
             | Handler::Quit => Dependency::Alone,
+        }
+    }
+
+    fn is_divided_watch(&self, command: &Command, words: &[Bytes]) -> bool {
+        let keys = command.args(words).rest();
+        (2..=DIVIDED_KEYS_MAX).contains(&keys.len()) && {
+            let mut shards = keys.iter().map(|key| self.queue_id(Some(key)).shard);
+            shards.next().is_some_and(|first| shards.any(|other| other != first))
         }
     }
 
@@ -123,7 +134,7 @@ impl Connection {
             && commands::special_handler(&self.session, command, words).is_none()
     }
 
-    pub(super) fn queue_id(&self, key: Option<&Bytes>) -> ShardQueueId {
+    fn queue_id(&self, key: Option<&Bytes>) -> ShardQueueId {
         let before = self.pipeline.queue_id().filter(|_| key.is_none());
         before.unwrap_or_else(|| self.session.shared.queue_id(self.settings.database, key))
     }

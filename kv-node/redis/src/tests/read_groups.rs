@@ -32,6 +32,7 @@ async fn a_group_ends_at_any_other_request_and_at_another_shard() {
             "1; PONG; 22; 1; PONG; 22; 22; 1; 22",
             &[1, 1, 1, 1, 3],
         ),
+        ("GET b; WATCH a b {a}x; MULTI; GET a; EXEC", "1; OK; OK; QUEUED; [22]", &[1, 1, 1, 1]),
         ("GET b; GET b; INCR b; GET b", "1; 1; 2; 2", &[2, 1, 1]),
     ] {
         assert_eq!(submissions(&cluster, &mut client, commands, replies).await, expected, "{commands}");

@@ -6,6 +6,8 @@
 //! lowest of them, so that nodes with similar jobs agree without a message.
 //!
 //! Invariants: the choice is only a hint. Any shard's leader can evaluate any job.
+//!
+//! Not here: how an executor notices a conflict (`other_writers`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,12 +37,13 @@ struct Contended {
 }
 
 impl ContendedSlots {
-    /// Records that a round was repeated because another writer changed a key of this slot.
+    /// Records that a round has met another writer of a key in this slot.
     pub fn record(&mut self, database: u32, slot: Slot, now: Instant) {
         self.expire(now);
         let until = now + CONTENDED_FOR;
         if self.slots.len() < SLOTS_MAX || self.slots.contains_key(&(database, slot)) {
-            self.slots.entry((database, slot)).or_insert(Contended { executor: slot, until }).until = until;
+            // The link has not prevented the conflict. The next job renews it if its cause still holds.
+            self.slots.insert((database, slot), Contended { executor: slot, until });
             self.next_expiry.get_or_insert(until);
         }
     }
@@ -96,9 +99,10 @@ mod tests {
         let (mut table, now) = (ContendedSlots::default(), Instant::now());
         [100, 500, 900].into_iter().for_each(|slot| record(&mut table, slot, now));
         assert_eq!(executor(&mut table, &[500, 100], now), Some(100));
-        record(&mut table, 500, now);
         assert_eq!(executor(&mut table, &[7, 500], now), Some(100));
         assert_eq!(executor(&mut table, &[7, 900], now), Some(900));
+        record(&mut table, 500, now);
+        assert_eq!(executor(&mut table, &[7, 500], now), Some(500));
     }
 
     #[test]

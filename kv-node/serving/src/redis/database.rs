@@ -33,7 +33,6 @@ use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{self as pb, KeyspaceIdentity, RequestHeader};
 use kv_proto::redis_rows::BlockingSetting;
-use kv_proto::slot::Slot;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::Replica;
 use kv_values::round::JobBatch;
@@ -92,14 +91,6 @@ pub(super) struct Database {
     pub(super) large_round: Arc<LargeRoundClaim>,
     /// Whether the round has only commands that need no storage, so that a nearly full disk accepts its writes.
     pub(super) uses_disk_reserve: bool,
-    /// The slot of the round's latest conflict.
-    pub(super) contended_slot: Option<Slot>,
-}
-
-/// A condition of a batch that did not hold.
-pub(super) struct Conflict {
-    /// The slot of the condition's row, if that row exists.
-    pub(super) slot: Option<Slot>,
 }
 
 impl Databases {
@@ -167,7 +158,6 @@ impl Databases {
             until,
             conflicts: 0,
             uses_disk_reserve: false,
-            contended_slot: None,
             owner,
             snapshot: None,
             large_round: Arc::new(LargeRoundClaim::new(charge, self.resident_bytes_max)),
@@ -331,11 +321,6 @@ impl Database {
 
     /// Commits a batch, and returns its commit timestamp, or `None` if a condition did not hold.
     pub(super) async fn commit(&self, batch: Batch) -> Result<Option<Timestamp>, ServiceError> {
-        Ok(self.commit_or_conflict(batch).await?.ok())
-    }
-
-    /// Like [`Self::commit`], but describes the condition that did not hold.
-    pub(super) async fn commit_or_conflict(&self, batch: Batch) -> Result<Result<Timestamp, Conflict>, ServiceError> {
         let is_large = !batch.fits_encrypted() || cfg!(feature = "sim") && batch.edits.len() > SIMULATED_EDITS_MAX;
         let is_staged = is_large && self.can_stage();
         let condition = |(key, version): (Bytes, Option<u64>)| pb::Condition {
@@ -355,18 +340,14 @@ impl Database {
         let operations = batch.edits.into_iter().map(operation).collect();
         if is_staged {
             let batch = pb::BatchWriteRequest { header: Some(self.header(self.until)), conditions, operations };
-            let committed = self.server.commit_staged(batch, Instant::now() + LARGE_JOB_TIMEOUT).boxed().await?;
-            return Ok(committed.ok_or(Conflict { slot: None }));
+            return self.server.commit_staged(batch, Instant::now() + LARGE_JOB_TIMEOUT).boxed().await;
         }
         let Response::BatchWrite(written) =
             self.call(Request::BatchWrite(pb::BatchWriteRequest { header: None, conditions, operations })).await?
         else {
             return Err(mismatched());
         };
-        if written.succeeded {
-            return Ok(Ok(Timestamp(written.commit_timestamp)));
-        }
-        Ok(Err(Conflict { slot: written.current.map(|row| Slot::of(&row.key)) }))
+        Ok(written.succeeded.then_some(Timestamp(written.commit_timestamp)))
     }
 
     /// Returns the header for the next attempt of a request.

@@ -40,6 +40,7 @@ use super::queues::Queues;
 use super::stalled_shards::StalledShards;
 use super::tasks::Tasks;
 use super::{announced_version, notifications, stopping};
+use crate::contention::other_writers::OtherWriters;
 use crate::serve::Server;
 
 /// One response per job of a batch. `None` means that the job was not evaluated and must be sent again.
@@ -53,6 +54,8 @@ pub(super) struct Executor {
     job_batches: Queues<QueuedBatch>,
     /// The large values that this node's rounds have written since the last sweep, by database.
     written_values: Mutex<BTreeMap<u32, LinkedValues>>,
+    /// The rows of the last round of each queue, if it read several shards.
+    other_writers: Mutex<BTreeMap<ShardQueueId, OtherWriters>>,
     queue_threads: Threads,
     unqueued_threads: Threads,
     read_threads: Threads,
@@ -72,6 +75,7 @@ impl Executor {
             databases,
             job_batches: Queues::default(),
             written_values: Mutex::default(),
+            other_writers: Mutex::default(),
             queue_threads: Threads::default(),
             unqueued_threads: Threads::default(),
             read_threads: Threads::default(),

@@ -39,8 +39,9 @@ use super::shard_limit::jobs_within_shard_limit;
 use super::threads::guard;
 use super::validation::{RowSources, validate, validate_absences};
 use super::{Executor, JobResponses};
+use crate::contention::other_writers::OtherWriters;
 use crate::contention::redis_rounds::{AttemptPlan, JobDeadline, RetryStep, RoundFailure, RoundRetry, WriteMode};
-use crate::redis::database::{Conflict, Database};
+use crate::redis::database::Database;
 use crate::redis::{COMMAND_TIMEOUT, stopping, unknown};
 
 /// The most job batches in one round.
@@ -135,7 +136,8 @@ impl Executor {
     ) -> Option<Vec<Option<JobResponse>>> {
         let job_batches: Arc<[_]> = [job_batch].into();
         let mut database = self.databases.open(queue_id.database, &job_batches, until).await.ok()?;
-        let mut round = self.attempt(queue_id, &mut database, &job_batches, &AttemptPlan::default()).await.ok()?;
+        let (plan, mut writers) = Default::default();
+        let mut round = self.attempt(queue_id, &mut database, &job_batches, &plan, &mut writers).await.ok()?;
         self.count_round(round.answers.iter().flatten());
         round.answers.pop()
     }
@@ -190,15 +192,19 @@ impl Executor {
     ) -> Result<Vec<Vec<Option<JobResponse>>>, ServiceError> {
         let mut retry = RoundRetry::new(Instant::now(), until);
         let mut database = self.databases.open(queue_id.database, &job_batches, retry.until()).await?;
+        let mut writers = self.other_writers.lock().remove(&queue_id).unwrap_or_default();
         loop {
-            let failure = match self.attempt(queue_id, &mut database, &job_batches, retry.plan()).await {
+            let failure = match self.attempt(queue_id, &mut database, &job_batches, retry.plan(), &mut writers).await {
                 Ok(mut round) => {
                     panic_failpoint!("redis.committed", job_batches);
                     self.count_round(round.answers.iter().flatten());
                     self.publish(take_events_of_reads(&job_batches, &mut round.answers));
-                    if let Some(slot) = database.contended_slot {
+                    if let Some(slot) = writers.take_lowest_slot() {
                         let firsts = round.answers.iter_mut().filter_map(|answers| answers.first_mut()?.as_mut());
                         firsts.for_each(|answer| answer.contended_slot = Some(slot));
+                    }
+                    if !writers.is_empty() {
+                        self.other_writers.lock().insert(queue_id, writers);
                     }
                     return Ok(round.answers);
                 }
@@ -232,6 +238,7 @@ impl Executor {
         database: &mut Database,
         job_batches: &Arc<[Arc<JobBatch>]>,
         plan: &AttemptPlan,
+        writers: &mut OtherWriters,
     ) -> Result<ExecutionRound, RoundFailure> {
         if database.is_gone() {
             return Err(RoundFailure::Failed(replaced()));
@@ -287,6 +294,12 @@ impl Executor {
             if job_batches.iter().take(round.answers.len()).any(|job_batch| self.has_expired(job_batch)) {
                 return Err(RoundFailure::Conflict);
             }
+            // The jobs of a round within one shard already have the best executor.
+            if is_all_local {
+                *writers = OtherWriters::default();
+            } else {
+                writers.note_attempt(&round.batch);
+            }
             for ahead in std::mem::take(&mut round.ahead) {
                 // Nothing references these rows yet, so it is safe to retry after an unknown outcome.
                 database.commit(ahead).await.map_err(|error| match error.outcome() {
@@ -294,7 +307,8 @@ impl Executor {
                     Outcome::Unknown => RoundFailure::Conflict,
                 })?;
             }
-            self.commit_round(queue_id, database, std::mem::take(&mut round.batch)).await?
+            let version = self.commit_round(queue_id, database, std::mem::take(&mut round.batch)).await?;
+            version.inspect(|version| writers.note_commit(*version)).is_some()
         } else {
             (!needs_validation || validate(database, &round, RowSources { local, followers, is_all_local }).await?)
                 && validate_absences(database, &round.batch).await?
@@ -302,25 +316,19 @@ impl Executor {
         if holds { Ok(round) } else { Err(RoundFailure::Conflict) }
     }
 
-    /// Commits a round's batch if its conditions hold. The sweep learns of the large values in it, because they may
-    /// expire or be overwritten before it sees their heads, and the deadlines of its heads are scheduled.
+    /// Commits a round's batch if its conditions hold, and returns its version. The sweep learns of the large values in it,
+    /// because they may expire or be overwritten before it sees their heads, and the deadlines of its heads are scheduled.
     async fn commit_round(
         &self,
         queue_id: ShardQueueId,
-        database: &mut Database,
+        database: &Database,
         batch: Batch,
-    ) -> Result<bool, RoundFailure> {
+    ) -> Result<Option<u64>, RoundFailure> {
         let values = written_values(&batch);
         let heads =
             batch.edits.iter().filter_map(|edit| HeadDeadlines::of(&edit.key, edit.value.as_ref()?, edit.expires));
         let heads: Vec<_> = heads.collect();
-        let version = match database.commit_or_conflict(batch).await.map_err(refused)? {
-            Ok(Timestamp(version)) => version,
-            Err(Conflict { slot }) => {
-                database.contended_slot = slot.or(database.contended_slot);
-                return Ok(false);
-            }
-        };
+        let Some(Timestamp(version)) = database.commit(batch).await.map_err(refused)? else { return Ok(None) };
         if !(values.is_empty() && heads.is_empty()) {
             heads.into_iter().for_each(|head| self.server.redis_deadlines().add(queue_id.database, head, version));
             let mut written = self.written_values.lock();
@@ -329,7 +337,7 @@ impl Executor {
                 linked.insert(id, version);
             }
         }
-        Ok(true)
+        Ok(Some(version))
     }
 }
 
