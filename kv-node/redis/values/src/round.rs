@@ -84,14 +84,23 @@ pub struct JobResponse {
     pub scans: Vec<ScanCost>,
     /// The job's hits and misses. A stored response has none.
     pub lookups: Lookups,
-    /// The slot of a key that another writer changed during the job's round, so that the round was repeated.
-    pub contended_slot: Option<Slot>,
+    /// Set for the first job of a batch whose round has met another writer.
+    pub contention: Option<Contention>,
+}
+
+/// Another writer of a round's keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Contention {
+    /// The lowest slot in which it has changed a row.
+    pub slot: Slot,
+    /// No job of the batch was evaluated, and the response has no reply. The shard of `slot` should evaluate them.
+    pub is_declined: bool,
 }
 
 impl From<Reply> for JobResponse {
     fn from(reply: Reply) -> Self {
-        let (publications, wait, scans, lookups, contended_slot) = Default::default();
-        Self { reply, publications, wait, scans, lookups, contended_slot }
+        let (publications, wait, scans, lookups, contention) = Default::default();
+        Self { reply, publications, wait, scans, lookups, contention }
     }
 }
 
@@ -99,14 +108,14 @@ impl JobResponse {
     /// Converts a response to its protobuf form. `None` represents a job that was not evaluated.
     #[must_use]
     pub fn to_pb(answer: Option<Self>) -> pb::Answer {
-        let sent = |Self { reply, publications, wait, scans, lookups, contended_slot }| pb::Answer {
-            reply: Some(reply.into()),
+        let sent = |Self { reply, publications, wait, scans, lookups, contention }| pb::Answer {
+            reply: contention.is_none_or(|contention| !contention.is_declined).then(|| reply.into()),
             publications,
             wait: wait.map(|wait| *wait),
             scans,
             hits: lookups.hits,
             misses: lookups.misses,
-            contended_slot: contended_slot.map(|slot| slot.get().into()),
+            contended_slot: contention.map(|contention| contention.slot.get().into()),
         };
         answer.map(sent).unwrap_or_default()
     }
@@ -115,13 +124,15 @@ impl JobResponse {
     #[must_use]
     pub fn from_pb(answer: pb::Answer) -> Option<Self> {
         let pb::Answer { reply, publications, wait, scans, hits, misses, contended_slot } = answer;
+        let slot = contended_slot.and_then(|slot| Slot::new(slot.try_into().ok()?));
+        let contention = slot.map(|slot| Contention { slot, is_declined: reply.is_none() });
         Some(Self {
-            reply: reply?.into(),
+            reply: reply.map(Reply::from).or(contention.map(|_| Reply::Null))?,
             publications,
             wait: wait.map(Box::new),
             scans,
             lookups: Lookups { hits, misses },
-            contended_slot: contended_slot.and_then(|slot| Slot::new(slot.try_into().ok()?)),
+            contention,
         })
     }
 }
@@ -433,7 +444,7 @@ fn run(db: &mut Db, job: &Job) -> JobResult {
         wait,
         scans: effects.scans,
         lookups: effects.lookups,
-        contended_slot: None,
+        contention: None,
     };
     (effects.fault.map_or(Ok(answer), Err), effects.wrote)
 }

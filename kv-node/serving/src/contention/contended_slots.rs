@@ -19,7 +19,7 @@ use tokio::time::Instant;
 /// costs a few repeated rounds this often.
 const CONTENDED_FOR: Duration = Duration::from_secs(30);
 
-/// Further slots are ignored until others have expired.
+/// A further slot replaces the highest.
 const SLOTS_MAX: usize = 4096;
 
 /// The slots in which the jobs of this node have recently conflicted, by database.
@@ -41,11 +41,12 @@ impl ContendedSlots {
     pub fn record(&mut self, database: u32, slot: Slot, now: Instant) {
         self.expire(now);
         let until = now + CONTENDED_FOR;
-        if self.slots.len() < SLOTS_MAX || self.slots.contains_key(&(database, slot)) {
-            // The link has not prevented the conflict. The next job renews it if its cause still holds.
-            self.slots.insert((database, slot), Contended { executor: slot, until });
-            self.next_expiry.get_or_insert(until);
+        if self.slots.len() == SLOTS_MAX {
+            self.slots.pop_last();
         }
+        // An earlier link has not prevented the conflict. The next job renews it if its cause still holds.
+        self.slots.insert((database, slot), Contended { executor: slot, until });
+        self.next_expiry.get_or_insert(until);
     }
 
     /// Returns the slot whose shard should evaluate jobs with keys in these slots, if any is contended.

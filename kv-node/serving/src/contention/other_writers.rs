@@ -71,8 +71,14 @@ impl OtherWriters {
         self.rows.is_empty()
     }
 
-    /// Returns the lowest slot in which another writer has changed a row since the last call. Executors that share
-    /// several keys so report the same one.
+    /// Returns the lowest slot in which another writer has changed a row. Executors that share several keys so report the
+    /// same one.
+    #[must_use]
+    pub fn lowest_slot(&self) -> Option<Slot> {
+        self.lowest_slot
+    }
+
+    /// Like [`Self::lowest_slot`], and forgets that slot.
     pub fn take_lowest_slot(&mut self) -> Option<Slot> {
         self.lowest_slot.take()
     }

@@ -78,7 +78,7 @@ impl Submitter {
     /// unknown outcome a batch can only be repeated whole, so it then continues while any of its jobs is awaited.
     pub(super) async fn deliver_unless_withdrawn(
         &self,
-        queue_id: ShardQueueId,
+        mut queue_id: ShardQueueId,
         mut job_batch: Arc<JobBatch>,
         until: Instant,
         withdrawn: impl Fn() -> Withdrawn,
@@ -129,8 +129,16 @@ impl Submitter {
                     answered.inspect_err(|error| self.server.learn(&shard, node, error))
                 }
             };
-            let Err(error) = answered else {
-                return answered.inspect(|responses| self.record_conflict(queue_id.database, responses));
+            let error = match answered {
+                Ok(responses) => match self.follow_contention(queue_id, &job_batch, &responses) {
+                    None => return Ok(responses),
+                    Some(next) if next != queue_id && Instant::now() < job_deadline.at() => {
+                        (queue_id, search) = (next, LeaderSearch::new(job_deadline.at(), Vec::new()));
+                        continue;
+                    }
+                    Some(_) => not_ready("other writes keep changing these keys", RETRY_BACKOFF),
+                },
+                Err(error) => error,
             };
             is_unknown |= error.outcome() == Outcome::Unknown;
             if is_unknown && matches!(error, ServiceError::Overloaded { .. }) {

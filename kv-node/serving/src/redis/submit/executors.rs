@@ -8,7 +8,7 @@ use kv_proto::ids::KeyspaceId;
 use kv_proto::keys;
 use kv_proto::slot::Slot;
 use kv_redis::node::{QueueShard, ShardQueueId};
-use kv_values::round::{self, JobBatch, JobResponse};
+use kv_values::round::{self, Contention, JobBatch, JobResponse};
 use tokio::time::Instant;
 
 use super::Submitter;
@@ -43,10 +43,16 @@ impl Submitter {
         self.contended_queue(queue_id.database, job_batch.jobs.iter().flat_map(round::slots)).unwrap_or(queue_id)
     }
 
-    /// Records the conflict of the round that evaluated a batch.
-    pub(super) fn record_conflict(&self, database: u32, responses: &[Option<JobResponse>]) {
-        if let Some(Some(JobResponse { contended_slot: Some(slot), .. })) = responses.first() {
-            self.contended.lock().record(database, *slot, Instant::now());
-        }
+    /// Records the contention that a batch's round has met. If the round has declined the batch, returns its next queue.
+    pub(super) fn follow_contention(
+        &self,
+        queue_id: ShardQueueId,
+        job_batch: &JobBatch,
+        responses: &[Option<JobResponse>],
+    ) -> Option<ShardQueueId> {
+        let Contention { slot, is_declined } = responses.first()?.as_ref()?.contention?;
+        self.contended.lock().record(queue_id.database, slot, Instant::now());
+        let slots = job_batch.jobs.iter().flat_map(round::slots);
+        is_declined.then(|| self.contended_queue(queue_id.database, slots).unwrap_or(queue_id))
     }
 }
