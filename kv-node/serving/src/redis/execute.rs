@@ -7,6 +7,7 @@ mod reads;
 mod cross_shard_reads;
 mod serial_reads;
 mod rounds;
+mod decline;
 mod locks;
 mod shard_limit;
 mod validation;

@@ -64,6 +64,8 @@ pub fn evaluate_reads(
         }
         if reader.rows.take_is_ahead() {
             deferred.insert(job.connection);
+            // Another connection would otherwise use what this job has read, without being ahead.
+            reader.db.reset();
         }
         answers.push(answer);
         let reads_clock = key.is_none() || answers.len().is_multiple_of(GETS_PER_CLOCK_READING);

@@ -22,10 +22,7 @@ use kv_node_base::refusals::not_ready;
 use kv_node_state::errors::{deadline, internal, locked, overloaded};
 use kv_node_state::router::{NO_LEADER_RETRY, replaced};
 use kv_proto::errors::{Outcome, ServiceError};
-use kv_proto::ids::KeyspaceId;
-use kv_proto::levels::PEER_STREAMS;
 use kv_proto::pb::redis::v1::Publication;
-use kv_proto::slot::Slot;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::panic_failpoint;
 use kv_redis::node::{QueueShard, ShardQueueId};
@@ -46,7 +43,6 @@ use super::{Executor, JobResponses};
 use crate::contention::other_writers::OtherWriters;
 use crate::contention::redis_rounds::{AttemptPlan, JobDeadline, RetryStep, RoundFailure, RoundRetry, WriteMode};
 use crate::redis::database::Database;
-use crate::redis::slots::first_slot;
 use crate::redis::{COMMAND_TIMEOUT, stopping, unknown};
 
 /// The most job batches in one round.
@@ -216,12 +212,12 @@ impl Executor {
                 Err(failure) => failure,
             };
             if matches!(failure, RoundFailure::Conflict)
-                && let Some(slot) =
-                    writers.lowest_slot().filter(|slot| self.should_decline(queue_id, *slot, &job_batches))
+                && let Some(slot) = writers.lowest_slot()
+                && let declined @ 1.. = self.batches_to_decline(queue_id, slot, &job_batches)
             {
                 self.server.metrics().redis.repeated.inc();
                 let contention = Some(Contention { slot, is_declined: true });
-                return Ok(vec![vec![Some(JobResponse { contention, ..Reply::Null.into() })]; job_batches.len()]);
+                return Ok(vec![vec![Some(JobResponse { contention, ..Reply::Null.into() })]; declined]);
             }
             let has_expired = job_batches.iter().any(|job_batch| self.has_expired(job_batch));
             match retry.after_failure(failure, Instant::now(), has_withdrawal() || has_expired) {
@@ -243,23 +239,6 @@ impl Executor {
             }
             database.until = database.until.max(retry.until());
         }
-    }
-
-    /// Returns whether a round that keeps conflicting in `slot` should send its jobs to that slot's shard, whose rounds could
-    /// otherwise defeat it forever. Jobs only move to lower slots, so they cannot move in a circle.
-    fn should_decline(&self, queue_id: ShardQueueId, slot: Slot, job_batches: &[Arc<JobBatch>]) -> bool {
-        let (view, locator) = (self.shared().view.load(), &self.shared().locator);
-        let own = queue_id.shard.id().and_then(|shard| view.shard(shard));
-        let is_lower = own.map_or(queue_id.shard == QueueShard::CrossShard, |own| slot.get() < first_slot(own));
-        // The senders move a batch only if it names the slot, and all its shards have leaders.
-        let names_slot =
-            |job_batch: &Arc<JobBatch>| job_batch.jobs.iter().flat_map(round::slots).any(|own| own == slot);
-        is_lower
-            && self.shared().host.context().level() >= PEER_STREAMS
-            && job_batches.iter().all(|job_batch| names_slot(job_batch) && job_batch.jobs.iter().any(round::may_write))
-            && view
-                .shards_in_order(KeyspaceId(view.redis_keyspace(queue_id.database).id))
-                .all(|shard| !locator.lacks_leader(shard))
     }
 
     async fn attempt(

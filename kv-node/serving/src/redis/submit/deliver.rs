@@ -89,6 +89,7 @@ impl Submitter {
         let header = RequestHeader { hops: 1, ..RequestHeader::default() };
         let mut search = LeaderSearch::new(until, Vec::new());
         let mut is_unknown = false;
+        let began = Instant::now();
         loop {
             let until = job_deadline.at();
             let shard = queue_id.shard.id().and_then(|shard| self.shared().view.load().shard(shard).cloned());
@@ -132,7 +133,9 @@ impl Submitter {
             let error = match answered {
                 Ok(responses) => match self.follow_contention(queue_id, &job_batch, &responses) {
                     None => return Ok(responses),
-                    Some(next) if next != queue_id && Instant::now() < job_deadline.at() => {
+                    Some(next) if next != queue_id && Instant::now() < began + LARGE_JOB_TIMEOUT => {
+                        // The batch may have waited behind successful rounds.
+                        job_deadline.renew(Instant::now());
                         (queue_id, search) = (next, LeaderSearch::new(job_deadline.at(), Vec::new()));
                         continue;
                     }
