@@ -244,7 +244,7 @@ class Advice(unittest.TestCase):
         client.mset({"a": 1, "b": 2})
         until(provoke)
         command = f"shard merge {shards('redis6')[0]['shard']}"
-        self.assertIn(f"kvctl {command}, 1 time:", self.expect("redis-shards")["remedies"][0])
+        self.assertIn(f"run `kvctl {command}` 1 time:", self.expect("redis-shards")["remedies"][0])
         until(lambda: self.assertIn("redis-shards", json.dumps(ok(self.nodes[1], "GET /v1/advice"))))
         until(lambda: self.kvctl(*command.split()))
         until(lambda: self.assertEqual(self.advice(), []))

@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_inbox_cancels_only_its_own_exchange_and_keeps_what_it_has() {
+    fn a_full_inbox_cancels_only_its_own_exchange_and_keeps_its_messages() {
         let stream = stream();
         let [mut slow, mut other] = [(); 2].map(|()| start(&stream));
         sent(&stream);

@@ -30,7 +30,7 @@ extern "C" void kv_keep_free_memory([[maybe_unused]] bool keeps) noexcept {
   mallctl("arenas.dirty_decay_ms", nullptr, nullptr, &decay_ms, sizeof decay_ms);
   for (unsigned arena = 0; arena < arenas; ++arena) {
     char name[48];
-    std::snprintf(name, sizeof name, "arena.%u.dirty_decay_ms", arena);
+    if (std::snprintf(name, sizeof name, "arena.%u.dirty_decay_ms", arena) < 0) return;
     mallctl(name, nullptr, nullptr, &decay_ms, sizeof decay_ms);
   }
 #endif

@@ -32,8 +32,9 @@ pub(super) fn advice(stats: &GetQueryStatsResponse, merge: &MergeSuggestion) -> 
         size_on_disk(merge.bytes)
     );
     let times = count(merge.shards.saturating_sub(1) as usize, "time");
+    let command = format!("kvctl shard merge {}", merge.first_shard_id);
     let remedies = vec![
-        format!("kvctl shard merge {}, {times}: each run merges the next shard into it", merge.first_shard_id),
+        format!("run `{command}` {times}: each run merges the next shard into it"),
         "but keep the shards if the clients send single commands, and one node's CPUs could not serve them all"
             .to_owned(),
     ];

@@ -68,7 +68,7 @@ fn a_suggested_merge_is_advised_for_a_redis_database_in_use() {
     let advice = report(10_000, balance("redis0")).advice.remove(0);
     assert_eq!(advice.rule, "redis-shards");
     assert!(advice.what.starts_with("about 10,000 requests went to 3 shards"), "{}", advice.what);
-    assert!(advice.remedies[0].starts_with("kvctl shard merge 5, 2 times"), "{:?}", advice.remedies);
+    assert!(advice.remedies[0].starts_with("run `kvctl shard merge 5` 2 times"), "{:?}", advice.remedies);
     for silent in [report(9999, balance("redis0")), report(10_000, balance("redis1")), report(9999, None)] {
         assert!(silent.advice.is_empty() && silent.gaps.is_empty(), "{silent:?}");
     }

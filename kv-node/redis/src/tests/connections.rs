@@ -27,16 +27,17 @@ async fn jobs_of_one_lane_are_batched_and_another_lane_waits() {
 async fn a_pipeline_over_many_shards_stays_in_one_lane_until_it_ends() {
     let cluster = Cluster::new();
     let mut client = cluster.client(1);
-    for _ in 0..2 {
+    // The second pipeline shows that it is scattered only after the commands that the connection examines in advance.
+    for (prefix, batches) in [(0, &[20][..]), (14, &[15, 1, 1, 1, 16])].repeat(2) {
         cluster.world.state.lock().paused = Some([].into());
-        client.send(&["SET b 1; SET a 1"; 10].join("; ")).await;
-        for together in [1, 1, 1, 1, 16] {
+        client.send(&[vec!["SET b 1"; prefix], vec!["SET b 1; SET a 1"; 10]].concat().join("; ")).await;
+        for &together in batches {
             cluster.until(paused(together)).await;
             let mut state = cluster.world.state.lock();
             state.resume();
             state.paused = Some([].into());
         }
-        client.expect(&["OK"; 20].join("; ")).await;
+        client.expect(&vec!["OK"; prefix + 20].join("; ")).await;
     }
 }
 

@@ -16,7 +16,7 @@ use kv_memory::Charge;
 use kv_node_base::panics;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
-use kv_proto::pb::redis::v1::{EvaluateCall, EvaluateChunk, EvaluateRequest};
+use kv_proto::pb::redis::v1::{EvaluateRequest, EvaluateStreamRequest, EvaluateStreamResponse};
 use kv_raft::grouping::Grouping;
 use kv_raft::panics::{Scope, contain_future};
 use tokio::sync::mpsc;
@@ -44,28 +44,28 @@ pub(super) struct ReplyInbox {
 }
 
 impl Inbox for ReplyInbox {
-    type Request = EvaluateCall;
-    type Response = EvaluateChunk;
+    type Request = EvaluateStreamRequest;
+    type Response = EvaluateStreamResponse;
     /// An encoded `EvaluateResponse`.
     type Item = Result<Bytes, ServiceError>;
 
     fn call(
         channel: Channel,
-        requests: Requests<EvaluateCall>,
-    ) -> BoxFuture<'static, Result<Streaming<EvaluateChunk>, Status>> {
+        requests: Requests<EvaluateStreamRequest>,
+    ) -> BoxFuture<'static, Result<Streaming<EvaluateStreamResponse>, Status>> {
         let mut client = RedisPeerServiceClient::new(channel);
         Box::pin(async move { Ok(client.evaluate_stream(requests).await?.into_inner()) })
     }
 
-    fn id(chunk: &EvaluateChunk) -> u64 {
+    fn id(chunk: &EvaluateStreamResponse) -> u64 {
         chunk.id
     }
 
-    fn cancellation(id: u64) -> EvaluateCall {
-        EvaluateCall { id, ..EvaluateCall::default() }
+    fn cancellation(id: u64) -> EvaluateStreamRequest {
+        EvaluateStreamRequest { id, ..EvaluateStreamRequest::default() }
     }
 
-    fn push(&mut self, chunk: EvaluateChunk, _is_awaited: bool) -> Arrival {
+    fn push(&mut self, chunk: EvaluateStreamResponse, _is_awaited: bool) -> Arrival {
         self.encoded.extend_from_slice(&chunk.data);
         if chunk.has_more {
             return Arrival::Continues;
@@ -82,12 +82,12 @@ impl Inbox for ReplyInbox {
 /// An encoded `EvaluateResponse` with its memory, or the error that replaces it.
 pub(super) type EncodedReply = Result<(Bytes, Charge), ServiceError>;
 
-/// Serves the calls of a stream until it ends.
+/// Serves the calls of a stream until it ends. Returns the error with which it has ended.
 pub(super) async fn serve(
-    mut calls: impl Stream<Item = Result<EvaluateCall, Status>> + Unpin,
-    chunks: mpsc::Sender<EvaluateChunk>,
+    mut calls: impl Stream<Item = Result<EvaluateStreamRequest, Status>> + Unpin,
+    chunks: mpsc::Sender<EvaluateStreamResponse>,
     evaluate: impl Fn(EvaluateRequest) -> BoxFuture<'static, EncodedReply>,
-) {
+) -> Option<Status> {
     // A task for each batch lets the batches of one peer use several CPUs. The sender's memory bounds their number.
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::new();
@@ -101,12 +101,13 @@ pub(super) async fn serve(
                 }
             }
             call = calls.next() => match call {
-                Some(Ok(EvaluateCall { id, request: Some(request), is_grouped })) => {
+                Some(Ok(EvaluateStreamRequest { id, request: Some(request), is_grouped })) => {
                     let evaluation = in_group(evaluate(request), is_grouped.then(|| Arc::clone(&grouping)));
                     running.insert(id, tasks.spawn(reply(id, evaluation, chunks.clone())));
                 }
-                Some(Ok(EvaluateCall { id, request: None, .. })) => running.remove(&id).iter().for_each(|task| task.abort()),
-                Some(Err(_)) | None => return,
+                Some(Ok(EvaluateStreamRequest { id, request: None, .. })) => running.remove(&id).iter().for_each(|task| task.abort()),
+                Some(Err(status)) => return Some(status),
+                None => return None,
             },
         }
     }
@@ -123,7 +124,11 @@ async fn in_group(evaluation: BoxFuture<'static, EncodedReply>, grouping: Option
 }
 
 /// Sends the reply to a call, and returns the call's id.
-async fn reply(id: u64, evaluation: impl Future<Output = EncodedReply>, chunks: mpsc::Sender<EvaluateChunk>) -> u64 {
+async fn reply(
+    id: u64,
+    evaluation: impl Future<Output = EncodedReply>,
+    chunks: mpsc::Sender<EvaluateStreamResponse>,
+) -> u64 {
     let evaluated = contain_future(Scope::Request, evaluation).await;
     let (mut encoded, _charge, mut failure) = match evaluated.unwrap_or_else(|panicked| Err(panics::error(panicked))) {
         Ok((encoded, charge)) => (encoded, Some(charge), None),
@@ -132,7 +137,9 @@ async fn reply(id: u64, evaluation: impl Future<Output = EncodedReply>, chunks: 
     loop {
         let data = encoded.split_to(encoded.len().min(CHUNK_BYTES));
         let has_more = !encoded.is_empty();
-        if chunks.send(EvaluateChunk { id, data, has_more, failure: failure.take() }).await.is_err() || !has_more {
+        if chunks.send(EvaluateStreamResponse { id, data, has_more, failure: failure.take() }).await.is_err()
+            || !has_more
+        {
             return id;
         }
     }
@@ -150,7 +157,9 @@ mod tests {
     const NEVER: u64 = u64::MAX;
 
     /// Runs a test beside a server that replies with `shard_id` bytes. It refuses 0, and never completes [`NEVER`].
-    async fn with_server(test: impl AsyncFnOnce(&Account, mpsc::Sender<EvaluateCall>, mpsc::Receiver<EvaluateChunk>)) {
+    async fn with_server(
+        test: impl AsyncFnOnce(&Account, mpsc::Sender<EvaluateStreamRequest>, mpsc::Receiver<EvaluateStreamResponse>),
+    ) {
         let account = Account::new(1 << 30);
         let evaluate = |request: EvaluateRequest| {
             let mut charge = account.charge(Class::ForwardedResponses, Owner::default());
@@ -169,9 +178,9 @@ mod tests {
         tokio::join!(serve(ReceiverStream::new(received).map(Ok), sent, evaluate), test(&account, calls, chunks));
     }
 
-    fn call(id: u64, shard_id: u64) -> EvaluateCall {
+    fn call(id: u64, shard_id: u64) -> EvaluateStreamRequest {
         let request = Some(EvaluateRequest { shard_id, ..EvaluateRequest::default() });
-        EvaluateCall { id, request, is_grouped: false }
+        EvaluateStreamRequest { id, request, is_grouped: false }
     }
 
     #[tokio::test(start_paused = true)]
@@ -179,7 +188,7 @@ mod tests {
         with_server(async |_, calls, mut chunks| {
             let began = tokio::time::Instant::now();
             for (id, bytes) in [(1, NEVER), (2, NEVER), (3, 5)] {
-                calls.send(EvaluateCall { is_grouped: true, ..call(id, bytes) }).await.unwrap();
+                calls.send(EvaluateStreamRequest { is_grouped: true, ..call(id, bytes) }).await.unwrap();
             }
             assert_eq!(chunks.recv().await.map(|chunk| chunk.id), Some(3));
             assert!(began.elapsed() <= HOLD_MAX);

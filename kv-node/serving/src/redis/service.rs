@@ -23,8 +23,8 @@ use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::redis::v1::redis_peer_service_server::{RedisPeerService, RedisPeerServiceServer};
 use kv_proto::pb::redis::v1::redis_service_server::{RedisService, RedisServiceServer};
 use kv_proto::pb::redis::v1::{
-    EvaluateCall, EvaluateChunk, EvaluateRequest, EvaluateResponse, ExecuteRequest, ExecuteResponse, Job, Publication,
-    RelayRequest, RelayResponse,
+    EvaluateRequest, EvaluateResponse, EvaluateStreamRequest, EvaluateStreamResponse, ExecuteRequest, ExecuteResponse,
+    Job, Publication, RelayRequest, RelayResponse,
 };
 use kv_proto::pb::v1::{RequestHeader, WrongNode};
 use kv_raft::limits::Limit;
@@ -368,7 +368,7 @@ fn to_response(answers: Vec<Option<JobResponse>>) -> EvaluateResponse {
 
 #[tonic::async_trait]
 impl RedisPeerService for Api {
-    type EvaluateStreamStream = BoxStream<'static, Result<EvaluateChunk, Status>>;
+    type EvaluateStreamStream = BoxStream<'static, Result<EvaluateStreamResponse, Status>>;
 
     async fn evaluate(&self, request: Request<EvaluateRequest>) -> Result<Response<EvaluateResponse>, Status> {
         let (answers, charge) = self.evaluate_forwarded(request.into_inner()).await?;
@@ -379,7 +379,7 @@ impl RedisPeerService for Api {
 
     async fn evaluate_stream(
         &self,
-        request: Request<Streaming<EvaluateCall>>,
+        request: Request<Streaming<EvaluateStreamRequest>>,
     ) -> Result<Response<Self::EvaluateStreamStream>, Status> {
         if self.redis.tasks.stop.is_cancelled() {
             return Err(stopping().into());
@@ -392,8 +392,10 @@ impl RedisPeerService for Api {
         let api = self.clone();
         let evaluate = move |request| api.clone().evaluate_encoded(request).boxed();
         let (chunks, unsent) = mpsc::channel(CHUNKS_UNSENT);
-        self.redis.tasks.spawn(peer_stream::serve(calls, chunks, evaluate));
-        Ok(Response::new(combined(ReceiverStream::new(unsent)).map(Ok).boxed()))
+        let (ended, error) = oneshot::channel();
+        self.redis.tasks.spawn(async move { drop(ended.send(peer_stream::serve(calls, chunks, evaluate).await)) });
+        let error = error.into_stream().filter_map(|error| ready(error.ok().flatten().map(Err)));
+        Ok(Response::new(combined(ReceiverStream::new(unsent)).map(Ok).chain(error).boxed()))
     }
 
     async fn relay(&self, request: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {

@@ -21,7 +21,7 @@ use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::levels::PEER_STREAMS;
 use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
-use kv_proto::pb::redis::v1::{EvaluateCall, EvaluateRequest, EvaluateResponse};
+use kv_proto::pb::redis::v1::{EvaluateRequest, EvaluateResponse, EvaluateStreamRequest};
 use kv_proto::pb::v1::RequestHeader;
 use kv_proto::slot::Slot;
 use kv_redis::node::ShardQueueId;
@@ -205,7 +205,7 @@ impl Submitter {
         time_left: Duration,
     ) -> Result<EvaluateResponse, ServiceError> {
         let shard = ShardId(request.shard_id);
-        let call = |id| EvaluateCall { id, request: Some(request), is_grouped: self.is_busy() };
+        let call = |id| EvaluateStreamRequest { id, request: Some(request), is_grouped: self.is_busy() };
         let connect_timeout = time_left.min(STATUS_TIMEOUT);
         let opened = self.streams.open(&self.shared().peers, address, connect_timeout, ReplyInbox::default(), call);
         let encoded = match opened.await?.next().await {
