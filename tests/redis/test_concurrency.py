@@ -8,7 +8,16 @@ from functools import partial
 
 from nodes import Node, await_catalog, until
 from support.large_workloads import MIB, expect, number
-from support.redis_cluster import OK, connect, control, create_database, metric, redis_cluster, transfer_leaders
+from support.redis_cluster import (
+    OK,
+    connect,
+    control,
+    create_database,
+    metric,
+    move_replicas_off,
+    redis_cluster,
+    transfer_leaders,
+)
 from support.wire import Connection, Reply
 
 
@@ -133,8 +142,10 @@ class ConflictingReads(unittest.TestCase):
         node.await_probes()
 
     def test_a_serial_read_answers_and_its_round_is_withdrawn(self) -> None:
-        with redis_cluster() as nodes:
+        with redis_cluster(size=4) as nodes:
             slow, leader = nodes[:2]
+            # A node that has all replicas would read them, and need no round.
+            move_replicas_off(nodes, slow)
             self.slow_down(slow)
             with connect(slow) as reader, connect(leader) as writer, ThreadPoolExecutor(1) as pool:
                 create_database(writer)

@@ -113,6 +113,21 @@ def node_id(nodes: Sequence[Node], node: Node) -> int:
     return int(number)
 
 
+def move_replicas_off(nodes: Sequence[Node], node: Node) -> None:
+    """Moves a node's replicas of database 0 to other nodes."""
+    source, numbers = node_id(nodes, node), {node_id(nodes, other) for other in nodes}
+
+    def move() -> None:
+        for shard in shards(nodes, "redis0"):
+            holders = {replica["node"] for replica in shard["replicas"]}
+            if source in holders:
+                target = min(numbers - holders, default=source)
+                control(nodes, "shard", "move", str(shard["shard"]), f"--from={source}", f"--to={target}")
+        assert all(replica["node"] != source for shard in shards(nodes, "redis0") for replica in shard["replicas"])
+
+    until(move)
+
+
 def transfer_leaders(nodes: Sequence[Node], leader: Node) -> None:
     """Transfers the leadership of all shards that the Redis ports need to one node."""
     number = node_id(nodes, leader)
