@@ -4,6 +4,7 @@
 pub mod redis_rounds;
 pub mod contended_slots;
 pub mod other_writers;
+pub mod group_commit;
 pub mod retry_queue;
 pub mod reservations;
 pub mod coordinator_queue;

@@ -119,6 +119,8 @@ impl Executor {
         until: Instant,
     ) -> JobResponses {
         let is_cross_shard = queue_id.shard == QueueShard::CrossShard;
+        // Waiting first saves the ReadIndex of an attempt that would meet the locks.
+        self.await_locks(queue_id, slice::from_ref(&job_batch)).await;
         let mut answers = self.read_directly(queue_id, &job_batch, until).await?;
         for attempt in 1.. {
             let deferred = jobs_to_repeat(&job_batch.jobs, &answers, is_cross_shard);

@@ -169,7 +169,9 @@ impl Executor {
                 continue;
             }
             let has_withdrawal = || taken.iter().any(|waiting| waiting.answers.is_closed());
+            let began = Instant::now();
             let answered = self.round(queue_id, job_batches, deadline.at(), has_withdrawal).await;
+            let answered_count = answered.as_ref().map_or(0, Vec::len);
             if !answered.as_ref().is_ok_and(Vec::is_empty) {
                 last_success = answered.is_ok().then(Instant::now);
             }
@@ -179,6 +181,9 @@ impl Executor {
                 Err(error) => taken.by_ref().for_each(|one| drop(one.answers.send(Err(error.clone())))),
             }
             left.extend(taken);
+            if left.is_empty() && self.other_writers.lock().contains_key(&queue_id) {
+                self.job_batches.await_returning(queue_id, answered_count, began.elapsed()).await;
+            }
         }
     }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use kv_proto::ids::KeyspaceId;
 use kv_proto::keys;
+use kv_proto::pb::redis::v1::Job;
 use kv_proto::slot::Slot;
 use kv_redis::node::{QueueShard, ShardQueueId};
 use kv_values::round::{self, Contention, JobBatch, JobResponse};
@@ -32,6 +33,15 @@ impl Submitter {
         let have_leaders =
             shards.into_values().chain([executor]).all(|shard| !self.shared().locator.lacks_leader(shard));
         have_leaders.then(|| ShardQueueId::new(database, QueueShard::Shard(executor.id())))
+    }
+
+    /// Returns the number of jobs of a batch, if its first job is a transaction on a contended slot. Otherwise returns 0.
+    pub(super) fn contending_clients<'j>(&self, queue_id: ShardQueueId, jobs: impl Iterator<Item = &'j Job>) -> usize {
+        let mut jobs = jobs.peekable();
+        let is_contending =
+            |job: &&Job| self.contended.lock().executor(queue_id.database, round::slots(job), Instant::now()).is_some();
+        let has_shard = queue_id.shard.id().is_some() && !queue_id.only_reads;
+        if has_shard && jobs.peek().is_some_and(is_contending) { jobs.count() } else { 0 }
     }
 
     /// Returns the queue whose executor evaluates a batch. The cross-shard queue may choose anew for each batch, because

@@ -116,8 +116,14 @@ impl Submitter {
                 jobs <= JOB_BATCH_JOBS_MAX && bytes <= JOB_BATCH_BYTES_MAX
             };
             let Some(taken) = self.jobs.next(queue_id, left, fits) else { return };
-            let _member = grouping.as_ref().map(|grouping| grouping.join(jobs, true));
+            let member = grouping.as_ref().map(|grouping| grouping.join(jobs, true));
+            let clients = self.contending_clients(queue_id, taken.iter().flat_map(|queued| &queued.jobs));
+            let began = (clients > 0).then(Instant::now);
             left = self.send(queue_id, taken, &mut progress).await;
+            drop(member);
+            if let Some(began) = began.filter(|_| left.is_empty()) {
+                self.jobs.await_returning(queue_id, clients, began.elapsed()).await;
+            }
         }
     }
 
