@@ -304,15 +304,18 @@ impl Executor {
             .map_err(|fault| if fault == CommandError::Torn { RoundFailure::Conflict } else { RoundFailure::Unread })?;
         // A long evaluation must leave time for its commit.
         database.until = database.until.max(Instant::now() + evaluation_began.elapsed().min(COMMAND_TIMEOUT));
-        let holds = if round.batch.needs_commit() {
-            if job_batches.iter().take(round.answers.len()).any(|job_batch| self.has_expired(job_batch)) {
-                return Err(RoundFailure::Conflict);
-            }
+        // This includes a round that writes nothing because another writer changed a value between its head and its pages.
+        if !jobs().all(round::only_reads) {
             // The jobs of a round within one shard already have the best executor.
             if is_all_local {
                 *writers = OtherWriters::default();
             } else {
                 writers.note_attempt(&round.batch);
+            }
+        }
+        let holds = if round.batch.needs_commit() {
+            if job_batches.iter().take(round.answers.len()).any(|job_batch| self.has_expired(job_batch)) {
+                return Err(RoundFailure::Conflict);
             }
             for ahead in std::mem::take(&mut round.ahead) {
                 // Nothing references these rows yet, so it is safe to retry after an unknown outcome.

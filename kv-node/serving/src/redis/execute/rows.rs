@@ -4,7 +4,7 @@
 //! A round that reads many rows of other shards switches to follower reads: it brings this node's replicas of those
 //! shards up to date once, and then reads them directly. The round's conditions detect any later change.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -40,6 +40,9 @@ const PREFETCH_BYTES_MAX: usize = 8 << 20;
 /// The number of read requests after which a round switches to follower reads. Requests are cheaper for a few rows.
 const REQUESTS_BEFORE_FOLLOWER_READS: usize = 128;
 
+/// Raises that number in a database of many shards, because each replica catches up and waits for its locks in turn.
+const REQUESTS_PER_SHARD_BEFORE_FOLLOWER_READS: usize = 32;
+
 /// A request that is sent alone counts as this many, because it shares its round trip with no other.
 const SINGLE_REQUEST_WEIGHT: usize = 32;
 
@@ -72,6 +75,7 @@ pub(in crate::redis) struct RowReader {
     examined_keys: Cell<u64>,
     has_remote_reads: Cell<bool>,
     requests: Cell<usize>,
+    shard_count: OnceCell<usize>,
     allows_follower_reads: bool,
     /// The replicas for follower reads. `None` if the replica could not catch up.
     followers: RefCell<HashMap<ShardId, Option<LocalReplica>>>,
@@ -93,6 +97,7 @@ impl RowReader {
             examined_keys: Cell::new(0),
             has_remote_reads,
             requests,
+            shard_count: OnceCell::new(),
             followers,
             slots: None,
             runtime: Handle::current(),
@@ -151,12 +156,21 @@ impl RowReader {
         (may_read && view.range().contains(&encoded)).then_some((view, encoded))
     }
 
+    /// Returns the number of requests after which this round switches to follower reads.
+    fn requests_min(&self) -> usize {
+        // After a conflict, requests are worth their cost, because they reserve the keys.
+        if self.database.conflicts > 0 {
+            return PREFETCH_ROWS_MAX;
+        }
+        let count_shards = || self.database.server.shared().view.load().shards_in_order(self.database.space.id).count();
+        let requests = self.shard_count.get_or_init(count_shards) * REQUESTS_PER_SHARD_BEFORE_FOLLOWER_READS;
+        requests.clamp(REQUESTS_BEFORE_FOLLOWER_READS, PREFETCH_ROWS_MAX)
+    }
+
     /// Returns the view for a follower read of a row in another shard, or counts the request that must be made instead.
     fn follower_view(&self, key: &Bytes) -> Option<(ReadView, Bytes)> {
-        // After a conflict, requests are worth their cost, because they reserve the keys.
-        let requests_min = if self.database.conflicts > 0 { PREFETCH_ROWS_MAX } else { REQUESTS_BEFORE_FOLLOWER_READS };
         // The sweep needs linearizable reads. So do scripts, whose rows are not validated.
-        if !self.allows_follower_reads || is_script(key) || self.requests.get() < requests_min {
+        if !self.allows_follower_reads || is_script(key) || self.requests.get() < self.requests_min() {
             self.requests.update(|requests| requests + 1);
             return None;
         }
@@ -274,8 +288,8 @@ impl Rows for RowReader {
         };
         let keys = keys.take(PREFETCH_ROWS_MAX).filter(is_new).filter(|key| seen.insert(key.clone()));
         let mut keys: Vec<_> = keys.collect();
-        if keys.len() >= REQUESTS_BEFORE_FOLLOWER_READS {
-            self.requests.update(|requests| requests.max(REQUESTS_BEFORE_FOLLOWER_READS));
+        if self.database.conflicts == 0 && keys.len() >= self.requests_min() {
+            self.requests.update(|requests| requests.max(keys.len()));
         }
         keys.retain(|key| self.follower_view(key).is_none());
         if keys.is_empty() {
