@@ -2,6 +2,7 @@
 //!
 //! The hash tags `{a}` and `{b}` belong to different shards.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
@@ -126,6 +127,36 @@ async fn transactions_that_share_a_counter_share_an_executor() -> Result<()> {
     })?;
     let repeated = cluster.counter_total("kv_redis_rounds_repeated_total").await?;
     ensure!(repeated * 10 < files as u64, "{files} transactions needed {repeated} repeated rounds");
+    cluster.finish().await
+}
+
+/// The primary shard keeps the record of each transaction until a later entry removes it, and a split waits for that.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_steady_stream_of_transactions_does_not_hold_up_a_split() -> Result<()> {
+    let (cluster, addresses) = start(Settings::default().shards(2)).await?;
+    let keys: Vec<_> = (0..100).map(|number| (number, "")).collect();
+    run_clients(&addresses, 1, |_, connection| Ok(connection.mset(&keys)?))?;
+    let (mut admin, is_split) = (cluster.admin().await?, Arc::new(AtomicBool::new(false)));
+    let shards = admin.shard_ids("redis0").await?;
+    let splits = tokio::spawn({
+        let is_split = Arc::clone(&is_split);
+        async move {
+            let mut result = Ok(());
+            for shard in shards {
+                result = result.and(admin.split_and_wait(shard, "").await.map(drop));
+            }
+            is_split.store(true, Ordering::Relaxed);
+            result
+        }
+    });
+    run_clients(&addresses, 3, |_, connection| {
+        while !is_split.load(Ordering::Relaxed) {
+            let (a, b): (u64, u64) = redis::pipe().atomic().incr("{a}", 1).incr("{b}", 1).query(connection)?;
+            ensure!(a == b, "the counters are {a} and {b}");
+        }
+        Ok(())
+    })?;
+    splits.await??;
     cluster.finish().await
 }
 
