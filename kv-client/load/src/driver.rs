@@ -154,8 +154,10 @@ impl RunState {
     }
 
     fn number(&self, random: &mut SmallRng) -> u64 {
-        let drawn = self.plan.chooser.draw(random);
-        if self.plan.latest { self.keys.load(Ordering::Relaxed).saturating_sub(1).saturating_sub(drawn) } else { drawn }
+        if !self.plan.latest {
+            return self.plan.chooser.draw(random);
+        }
+        self.keys().saturating_sub(1).saturating_sub(self.plan.chooser.draw_rank(random))
     }
 }
 
@@ -170,5 +172,35 @@ pub(crate) async fn client(shared: Arc<RunState>, target: impl Target, client: u
         let answer = target.operate(operation).await.map_err(|error| error.to_string());
         free = Instant::now();
         shared.record(kind, answer, due, free);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keys::Distribution;
+    use crate::workload::Workload;
+
+    #[test]
+    fn most_reads_of_the_latest_keys_go_to_the_newest_hundredth() {
+        let keys = 100_000;
+        let state = RunState::start(Plan {
+            mix: Mix::of(Workload::YcsbD, 0),
+            chooser: Chooser::new(Distribution::Zipfian, keys),
+            latest: true,
+            clients: 1,
+            keys,
+            key_bytes: 16,
+            value_bytes: 1,
+            batch: 1,
+            page: 1,
+            rate: None,
+            warm_up: Duration::ZERO,
+            duration: Duration::ZERO,
+            seed: 1,
+        });
+        let mut random = SmallRng::seed_from_u64(7);
+        let newest = (0..2000).filter(|_| state.number(&mut random) >= keys - keys / 100).count();
+        assert!(newest > 1000, "{newest} of 2000");
     }
 }

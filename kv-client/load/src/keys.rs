@@ -42,6 +42,14 @@ impl Chooser {
             Self::Zipfian(zipfian) => zipfian.draw(random),
         }
     }
+
+    /// Like [`Chooser::draw`], but the hot keys are not spread: the lower a number, the more frequent it is.
+    pub(crate) fn draw_rank(&self, random: &mut impl Rng) -> u64 {
+        match self {
+            Self::Uniform(_) => self.draw(random),
+            Self::Zipfian(zipfian) => zipfian.rank(random.random::<f64>()),
+        }
+    }
 }
 
 /// Gray et al., "Quickly generating billion-record synthetic databases", SIGMOD 1994, as YCSB uses it: rank 0 is the
