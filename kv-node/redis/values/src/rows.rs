@@ -76,6 +76,9 @@ pub trait Rows {
     /// Hints that these rows are about to be read, so that remote reads can run concurrently.
     fn prefetch(&self, _keys: &mut dyn Iterator<Item = Bytes>) {}
 
+    /// Hints that these pages are read next, so that disk reads can run concurrently. It replaces the previous hint.
+    fn expect_pages(&self, _keys: Vec<Bytes>) {}
+
     /// Returns whether [`Self::get`] may read this row from a replica that is behind, instead of linearizably.
     fn may_be_stale(&self, _key: &Bytes) -> bool {
         true

@@ -1,4 +1,5 @@
 mod large;
+mod page_hints;
 mod reads;
 
 use kv_proto::pb::redis::v1::{Rights, Watched};

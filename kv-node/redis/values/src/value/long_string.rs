@@ -25,6 +25,9 @@ impl LongString<'_> {
 
     /// Returns a byte range, which must lie within the string.
     pub(crate) fn read(&mut self, range: Range<usize>) -> Result<Bytes> {
+        if range.len() > CHUNK_BYTES {
+            self.0.main.expect_range((range.start / CHUNK_BYTES) as u64..range.end.div_ceil(CHUNK_BYTES) as u64)?;
+        }
         let mut bytes = Vec::with_capacity(range.len());
         for (index, part) in chunks(range) {
             let chunk = self.chunk(index)?;

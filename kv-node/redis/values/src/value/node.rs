@@ -17,7 +17,7 @@ use bytes::Bytes;
 pub(super) use self::children::{Child, Children, Separator};
 use super::codec::{Reader, put_number};
 use super::leaf::{Entry, ITEM_MEMORY_BYTES, Leaf};
-use super::pages::{Pages, RowSource, Writer};
+use super::pages::{PagePointer, Pages, RowSource, Writer};
 use crate::errors::{CommandError, Result, damaged};
 
 /// A node is split above this size. Pages are small because a change rewrites one page per level, which then costs
@@ -148,7 +148,7 @@ impl Node {
         match self {
             Self::Leaf(entries) => found.extend(entries.entries(within(wanted, entries.len()))),
             Self::Inner(height, children) => {
-                for (at, part) in parts(children, wanted) {
+                for (at, part) in parts_to_read(children, wanted, pages) {
                     let child = children.get(at)?;
                     child.load_and_charge(*height, pages, Self::charge_as_data)?.collect(&part, pages, found)?;
                 }
@@ -165,10 +165,28 @@ impl Node {
     ) -> Result<()> {
         match self {
             Self::Leaf(entries) => entries.entries(within(wanted, entries.len())).try_for_each(visitor),
-            Self::Inner(height, children) => parts(children, wanted)
+            Self::Inner(height, children) => parts_to_read(children, wanted, pages)
                 .into_iter()
                 .try_for_each(|(at, part)| children.peek(at, *height, pages, |node| node.visit(&part, pages, visitor))),
         }
+    }
+
+    /// Adds the leaves of a range that are not in memory to `found`, and loads the inner nodes above them.
+    pub(super) fn unloaded_leaves(
+        &mut self,
+        wanted: &Range<u64>,
+        pages: &Pages,
+        found: &mut Vec<PagePointer>,
+    ) -> Result<()> {
+        let Self::Inner(height, children) = self else { return Ok(()) };
+        for (at, part) in parts(children, wanted) {
+            if *height == 1 {
+                found.extend(children.unloaded_page(at));
+            } else {
+                children.get(at)?.load(*height, pages)?.unloaded_leaves(&part, pages, found)?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn remove(&mut self, unwanted: &Range<u64>, pages: &Pages) -> Result<()> {
@@ -295,6 +313,15 @@ fn parts(children: &Children, range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
         let part = range.start.saturating_sub(before)..(range.end - before).min(count);
         parts.extend((!part.is_empty()).then_some((at, part)));
         before += count;
+    }
+    parts
+}
+
+/// Like [`parts`], and hints that the pages of these children are read next.
+fn parts_to_read(children: &Children, range: &Range<u64>, pages: &Pages) -> Vec<(usize, Range<u64>)> {
+    let parts = parts(children, range);
+    if parts.len() > 1 {
+        pages.expect(parts.iter().filter_map(|(at, _)| children.unloaded_page(*at)));
     }
     parts
 }

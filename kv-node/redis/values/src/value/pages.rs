@@ -187,6 +187,12 @@ impl Pages {
         self.origin.get().is_some_and(|origin| matches!(origin.owner, Owner::OtherKey { .. }))
     }
 
+    /// Hints that these pages are read next. Overflow pages are left out, because they are large.
+    pub(super) fn expect(&self, pointers: impl Iterator<Item = PagePointer>) {
+        let pages = pointers.filter(|pointer| !pointer.has_overflow()).map(|pointer| pointer.page);
+        self.source.rows.expect_pages(pages.map(|page| self.id.get().key(Sort::Page, Some(page))).collect());
+    }
+
     /// Returns the encoded node of a page.
     pub(super) fn read(&self, pointer: PagePointer) -> Result<Reader> {
         if !pointer.has_overflow() {

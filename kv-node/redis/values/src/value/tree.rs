@@ -80,6 +80,14 @@ impl Tree {
         self.root.visit(&range, &self.pages, &mut visitor)
     }
 
+    /// Hints that the entries in a range of positions are read next, one at a time.
+    pub(super) fn expect_range(&mut self, range: Range<u64>) -> Result<()> {
+        let mut leaves = Vec::new();
+        self.root.unloaded_leaves(&range, &self.pages, &mut leaves)?;
+        self.pages.expect(leaves.into_iter());
+        Ok(())
+    }
+
     /// Sets a key, and returns its previous value.
     pub fn put(&mut self, key: Bytes, value: Bytes) -> Result<Option<Bytes>> {
         let before = self.get(&key)?;

@@ -203,6 +203,14 @@ impl Children {
         }
     }
 
+    /// Returns the page of a child whose node is not in memory.
+    pub(super) fn unloaded_page(&self, index: usize) -> Option<PagePointer> {
+        match self.items.get(index)? {
+            Item::Encoded { all, .. } => Child::decode(part(&self.stored, all)).ok()?.stored,
+            Item::Decoded(child) => child.stored.filter(|_| child.node.is_none()),
+        }
+    }
+
     /// Marks a child as changed, and records the number of entries that its node now has.
     pub(super) fn note_change(&mut self, index: usize, count: u64) -> Result<()> {
         let child = self.get(index)?;
