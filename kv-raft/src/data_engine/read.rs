@@ -28,12 +28,14 @@ use super::options::Table;
 use super::replica_state::{LocalReplicaState, Progress};
 use super::row_cache::CacheTicket;
 use super::rows::{self, read_version, to_shared, to_versioned};
+use super::scan_cursor::ScanSnapshot;
 use super::session_clock::SessionClock;
 use super::store::Store;
 use super::txn::locks::Access;
 use super::txn::prepared::TransactionRecord;
 use super::write_buffer::Buffered;
 use crate::command::Versioned;
+use crate::transaction::TransactionId;
 use crate::types::LogId;
 
 /// A replica's applied state to read from; cheap to clone. Each call reads one consistent state, which is the one at
@@ -296,32 +298,64 @@ impl ReadView {
     }
 
     /// Fails if `snapshot` contains a prepared transaction with a write lock in `range`.
-    pub(super) fn check_locks(&self, snapshot: &Snapshot<'_>, range: &KeyRange) -> Result<(), DataError> {
+    pub(super) fn check_locks(&self, snapshot: &ScanSnapshot<'_>, range: &KeyRange) -> Result<(), DataError> {
         if !self.heeds_locks || self.replica_state.locks.is_unused() {
             return Ok(());
         }
-        let (start, end) = RowKind::Transactions.in_journal(&self.progress);
-        let mut found = self.store.scan_at(snapshot, Table::Meta, &start, end);
         let mut writers = Vec::new();
-        while let Some((key, row)) = found.row()? {
-            let id = keys::decode_transaction(key).ok_or_else(|| rows::damaged("transaction's key"))?;
+        self.visit_transactions(snapshot, |id, row| {
             let locked = TransactionRecord::decode(row)?.locked(id)?;
             if locked.keys.iter().any(|(key, access)| *access == Access::Write && range.contains(key)) {
                 writers.push(id);
             }
+            Ok(())
+        })?;
+        if writers.is_empty() { Ok(()) } else { Err(DataError::Locked(writers)) }
+    }
+
+    /// Visits at least the records of the transactions that are prepared in `snapshot`.
+    fn visit_transactions(
+        &self,
+        snapshot: &ScanSnapshot<'_>,
+        mut visit: impl FnMut(TransactionId, &[u8]) -> Result<(), DataError>,
+    ) -> Result<(), DataError> {
+        let journal = self.progress.journal.id();
+        // A transaction leaves the lock table after its end is in the write buffer, so the drained snapshot has the end
+        // of each one that left earlier. The exception is a Raft snapshot, which replaces the journal first.
+        let held = self.replica_state.locks.held_since(snapshot.lock_removals);
+        if let Some(held) = held.filter(|_| self.drains_buffer && self.replica_state.progress().journal.id() == journal)
+        {
+            // An iterator would pass the tombstones of all transactions since the last compaction.
+            for id in held {
+                let row =
+                    snapshot.rows.get_pinned_cf(self.store.table(Table::Meta), keys::meta_transaction(journal, id));
+                self.store.checked(row)?.map_or(Ok(()), |row| visit(id, &row))?;
+            }
+            return Ok(());
+        }
+        let (start, end) = RowKind::Transactions.in_journal(&self.progress);
+        let mut found = self.store.scan_at(&snapshot.rows, Table::Meta, &start, end);
+        while let Some((key, row)) = found.row()? {
+            visit(keys::decode_transaction(key).ok_or_else(|| rows::damaged("transaction's key"))?, row)?;
             found.advance();
         }
-        if writers.is_empty() { Ok(()) } else { Err(DataError::Locked(writers)) }
+        Ok(())
     }
 
     /// Drains the write buffer and returns a RocksDB snapshot.
     pub(super) fn snapshot(&self) -> Result<Snapshot<'_>, DataError> {
-        if self.drains_buffer {
-            self.replica_state.write_out(&self.store)?;
-        }
+        self.drain()?;
         let snapshot = self.store.db().snapshot();
         self.check_current()?;
         Ok(snapshot)
+    }
+
+    /// Drains the write buffer, unless the view may miss recent writes.
+    pub(super) fn drain(&self) -> Result<(), DataError> {
+        if self.drains_buffer {
+            self.replica_state.write_out(&self.store)?;
+        }
+        Ok(())
     }
 
     /// Whether the replica's range is still as it was when the view was taken.

@@ -20,7 +20,7 @@ use super::keys;
 use super::options::Table;
 use super::read::ReadView;
 use super::rows::{VersionHeader, damaged, read_version};
-use super::scan_cursor::{Cursor, after};
+use super::scan_cursor::{Cursor, ScanSnapshot, after};
 use crate::command::Versioned;
 
 /// A scan steps through this many old versions of a key, and seeks if there are more.
@@ -104,13 +104,22 @@ impl ReadView {
         if spec.range.intersection(self.range()).is_none() {
             return Ok(ScanPage::default());
         }
-        self.scan_snapshot(&self.snapshot()?, spec, turn)
+        self.scan_snapshot(&self.snapshot_for_scans()?, spec, turn)
+    }
+
+    /// Like [`ReadView::snapshot`], with the ranges that scans may seek past.
+    pub(super) fn snapshot_for_scans(&self) -> Result<ScanSnapshot<'_>, DataError> {
+        let lock_removals = self.replica_state().locks.removals();
+        self.drain()?;
+        let (rows, empty) = self.replica_state().empty_ranges.with_snapshot(|| self.store().db().snapshot());
+        self.check_current()?;
+        Ok(ScanSnapshot { rows, empty, lock_removals })
     }
 
     /// Like [`ReadView::scan_some`], so that several scans can see one state.
     pub(super) fn scan_snapshot(
         &self,
-        snapshot: &Snapshot<'_>,
+        snapshot: &ScanSnapshot<'_>,
         spec: &ScanSpec,
         turn: Filter<'_>,
     ) -> Result<ScanPage, DataError> {
@@ -135,7 +144,7 @@ impl ReadView {
         Ok(page.page)
     }
 
-    fn scan_latest(&self, snapshot: &Snapshot<'_>, range: &KeyRange, page: &mut Page<'_>) -> Result<(), DataError> {
+    fn scan_latest(&self, snapshot: &ScanSnapshot<'_>, range: &KeyRange, page: &mut Page<'_>) -> Result<(), DataError> {
         let mut rows = Cursor::open(self, snapshot, Table::Latest, range, page.spec)?;
         while let Some(key) = rows.key() {
             self.check_cancelled()?;
@@ -161,7 +170,7 @@ impl ReadView {
     /// Scans at a timestamp by merging the `latest` and `history` tables.
     fn scan_at(
         &self,
-        snapshot: &Snapshot<'_>,
+        snapshot: &ScanSnapshot<'_>,
         range: &KeyRange,
         at: Timestamp,
         page: &mut Page<'_>,
@@ -200,7 +209,7 @@ impl ReadView {
                 latest.step()?;
             }
             if is_in_history {
-                let found = self.pass_old_versions(snapshot, &mut old, &key, at, reverse)?;
+                let found = self.pass_old_versions(&snapshot.rows, &mut old, &key, at, reverse)?;
                 seen = seen.or(found);
             }
             if let Some((stamp, value)) = seen.filter(|(stamp, _)| takes && stamp.is_alive(at)) {

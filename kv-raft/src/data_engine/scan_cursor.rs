@@ -3,9 +3,11 @@
 //! A move that has skipped [`SKIPPED_PER_MOVE_MAX`] tombstones and overwritten rows stops at the key that it has
 //! reached. The scan sees that key like any other, usually without a row, and can end its page there.
 //!
+//! Seeks pass the ranges that earlier scans have found empty, and the cursor reports the longest one that it finds.
+//!
 //! Invariants: keys appear once each, in scan order; no row of the snapshot is left out.
 //!
-//! Not here: filling a page (`scan`).
+//! Not here: filling a page (`scan`); keeping the empty ranges valid (`empty_ranges`).
 
 use bytes::Bytes;
 use kv_env::{BoundedIterator, IteratorOptions};
@@ -13,6 +15,7 @@ use kv_proto::ids::ExtentId;
 use kv_proto::key_range::KeyRange;
 use rocksdb::{DBPinnableSlice, Snapshot};
 
+use super::empty_ranges::{Keys, KnownRanges};
 use super::error::DataError;
 use super::keys;
 use super::options::Table;
@@ -29,10 +32,26 @@ struct Stop<'s> {
     row: Option<DBPinnableSlice<'s>>,
 }
 
+/// A RocksDB snapshot, with the state that lets a scan avoid its tombstones.
+pub(super) struct ScanSnapshot<'s> {
+    pub(super) rows: Snapshot<'s>,
+    /// The ranges of the `latest` table that are known to be empty in the snapshot.
+    pub(super) empty: KnownRanges,
+    /// The lock table's count of removals before the write buffer was drained.
+    pub(super) lock_removals: u64,
+}
+
+/// A range without rows that consecutive seeks have passed.
+#[derive(Clone)]
+struct Gap {
+    keys: Keys,
+    seeks: usize,
+}
+
 /// An iterator over a key range of one table.
 pub(super) struct Cursor<'s> {
     view: &'s ReadView,
-    snapshot: &'s Snapshot<'s>,
+    snapshot: &'s ScanSnapshot<'s>,
     table: Table,
     spec: &'s ScanSpec,
     rows: BoundedIterator<'s>,
@@ -48,13 +67,24 @@ pub(super) struct Cursor<'s> {
     pub(super) read_bytes: usize,
     /// The rows that were skipped by moves that stopped.
     pub(super) skipped: usize,
+    last_gap: Option<Gap>,
+    longest_gap: Option<Gap>,
+}
+
+impl Drop for Cursor<'_> {
+    fn drop(&mut self) {
+        // One range per scan, so that a long scan does not evict those of all queues.
+        if let Some(gap) = self.longest_gap.take() {
+            self.view.replica_state().empty_ranges.record(gap.keys, &self.snapshot.empty);
+        }
+    }
 }
 
 impl<'s> Cursor<'s> {
     /// Returns a cursor at the first key in scan order.
     pub(super) fn open(
         view: &'s ReadView,
-        snapshot: &'s Snapshot<'s>,
+        snapshot: &'s ScanSnapshot<'s>,
         table: Table,
         range: &KeyRange,
         spec: &'s ScanSpec,
@@ -64,10 +94,23 @@ impl<'s> Cursor<'s> {
             left.reverse();
         }
         let here = left.pop().expect("a subrange of the replica has an extent");
-        let rows = open_iterator(view, snapshot, table, &here, spec);
-        let mut cursor =
-            Self { view, snapshot, table, spec, rows, header: None, stop: None, here, left, read_bytes: 0, skipped: 0 };
-        cursor.finish_move()?;
+        let (rows, first) = open_iterator(view, &snapshot.rows, table, &here, spec);
+        let mut cursor = Self {
+            view,
+            snapshot,
+            table,
+            spec,
+            rows,
+            header: None,
+            stop: None,
+            here,
+            left,
+            read_bytes: 0,
+            skipped: 0,
+            last_gap: None,
+            longest_gap: None,
+        };
+        cursor.seek(&first)?;
         cursor.leave_exhausted_extents()?;
         Ok(cursor)
     }
@@ -92,12 +135,17 @@ impl<'s> Cursor<'s> {
     /// Moves to the next key in scan order.
     pub(super) fn step(&mut self) -> Result<(), DataError> {
         match (self.stop.take(), self.spec.reverse) {
-            (None, false) => self.rows.step(),
-            (None, true) => self.rows.step_back(),
-            (Some(stop), false) => self.rows.seek(&after(&stop.key)),
-            (Some(stop), true) => self.rows.seek_before(&stop.key),
+            (None, false) => {
+                self.rows.step();
+                self.finish_move()?;
+            }
+            (None, true) => {
+                self.rows.step_back();
+                self.finish_move()?;
+            }
+            (Some(stop), false) => self.seek(&after(&stop.key))?,
+            (Some(stop), true) => self.seek(&stop.key)?,
         }
-        self.finish_move()?;
         self.leave_exhausted_extents()
     }
 
@@ -116,14 +164,44 @@ impl<'s> Cursor<'s> {
         let must_move =
             self.key().is_some_and(|key| if self.spec.reverse { key >= &bound[..] } else { key < &bound[..] });
         if must_move {
-            if self.spec.reverse {
-                self.rows.seek_before(&bound);
-            } else {
-                self.rows.seek(&bound);
-            }
-            self.finish_move()?;
+            self.seek(&bound)?;
         }
         self.leave_exhausted_extents()
+    }
+
+    /// Seeks within the current extent to a key of the table, or in reverse to the last key before it.
+    fn seek(&mut self, bound: &[u8]) -> Result<(), DataError> {
+        let empty = &self.snapshot.empty;
+        match (self.table == Table::Latest, self.spec.reverse) {
+            (true, false) => self.rows.seek(empty.skip_forward(bound)),
+            (true, true) => self.rows.seek_before(empty.skip_backward(bound)),
+            (false, false) => self.rows.seek(bound),
+            (false, true) => self.rows.seek_before(bound),
+        }
+        self.finish_move()?;
+        if self.table == Table::Latest {
+            self.note_gap(bound);
+        }
+        Ok(())
+    }
+
+    /// Notes the keys that a seek to `bound` has passed, if it stopped. The gap thus ends at a tombstone, and a queue's
+    /// new jobs lie beyond it.
+    fn note_gap(&mut self, bound: &[u8]) {
+        let Some(Stop { key, row }) = &self.stop else { return };
+        let reverse = self.spec.reverse;
+        // The gap includes the stop key unless that has a row.
+        let reached = if row.is_some() == reverse { after(key) } else { Bytes::copy_from_slice(key) };
+        let (origin, seeks) = match self.last_gap.take() {
+            Some(Gap { keys, seeks }) if reverse && keys.start == bound => (keys.end, seeks),
+            Some(Gap { keys, seeks }) if !reverse && keys.end == bound => (keys.start, seeks),
+            _ => (Bytes::copy_from_slice(bound), 0),
+        };
+        let gap = Gap { keys: if reverse { reached..origin } else { origin..reached }, seeks: seeks + 1 };
+        if self.longest_gap.as_ref().is_none_or(|longest| longest.seeks < gap.seeks) {
+            self.longest_gap = Some(gap.clone());
+        }
+        self.last_gap = Some(gap);
     }
 
     /// Returns whether the whole current subrange precedes `key` in scan order.
@@ -133,9 +211,9 @@ impl<'s> Cursor<'s> {
     }
 
     fn enter(&mut self, there: (ExtentId, KeyRange)) -> Result<(), DataError> {
-        self.rows = open_iterator(self.view, self.snapshot, self.table, &there, self.spec);
-        self.here = there;
-        self.finish_move()
+        let (rows, first) = open_iterator(self.view, &self.snapshot.rows, self.table, &there, self.spec);
+        (self.rows, self.here) = (rows, there);
+        self.seek(&first)
     }
 
     fn leave_exhausted_extents(&mut self) -> Result<(), DataError> {
@@ -151,7 +229,7 @@ impl<'s> Cursor<'s> {
     /// Counts the work of the iterator's last move, and looks up the key at which it stopped, if any.
     fn finish_move(&mut self) -> Result<(), DataError> {
         (self.stop, self.header) = (None, None);
-        let (store, snapshot) = (self.view.store(), self.snapshot);
+        let (store, snapshot) = (self.view.store(), &self.snapshot.rows);
         if let Some((key, row)) = self.rows.row() {
             self.read_bytes += key.len() + row.len();
             if row.is_empty() {
@@ -171,14 +249,14 @@ impl<'s> Cursor<'s> {
     }
 }
 
-/// Returns an iterator over a range in one extent, after its first move in scan order.
+/// Returns an iterator over a range in one extent, and the bound of its first seek in scan order.
 fn open_iterator<'s>(
     view: &'s ReadView,
     snapshot: &'s Snapshot<'s>,
     table: Table,
     (extent, range): &(ExtentId, KeyRange),
     spec: &ScanSpec,
-) -> BoundedIterator<'s> {
+) -> (BoundedIterator<'s>, Vec<u8>) {
     let (start, end) = match table {
         Table::History => keys::history_range(*extent, range),
         Table::Latest | Table::Changes | Table::Meta | Table::Headers => keys::latest_range(*extent, range),
@@ -186,13 +264,8 @@ fn open_iterator<'s>(
     let skipped_max = SKIPPED_PER_MOVE_MAX as u64;
     let options = IteratorOptions { skipped_max, fills_cache: view.fills_cache(), omits_blobs: spec.keys_only };
     let store = view.store();
-    let mut rows = BoundedIterator::new(store.db(), store.table(table), Some(snapshot), &start, &end, options);
-    if spec.reverse {
-        rows.seek_before(&end);
-    } else {
-        rows.seek(&start);
-    }
-    rows
+    let rows = BoundedIterator::new(store.db(), store.table(table), Some(snapshot), &start, &end, options);
+    (rows, if spec.reverse { end } else { start })
 }
 
 /// Returns the smallest key that is greater than `key`.

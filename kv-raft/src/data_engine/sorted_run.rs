@@ -91,6 +91,13 @@ impl RunKeys {
             || self.held.binary_search_by_key(&key, LatestRow::key).is_ok()
     }
 
+    /// Returns the range from the first key to the last, or `None` if the run has no rows.
+    pub(super) fn span(&self) -> Option<Range<Bytes>> {
+        let written = self.written.iter().flat_map(|keys| [&keys.start()[..], &keys.end()[..]]);
+        let keys = written.chain(self.held.iter().map(LatestRow::key));
+        Some(Bytes::copy_from_slice(keys.clone().min()?)..after(keys.max()?))
+    }
+
     /// Returns the key range that must be empty for the run to take rows from `first` to `last`, or `None` if the file
     /// has passed `first`.
     fn range_with(&self, first: &[u8], last: &[u8]) -> Option<Range<Bytes>> {

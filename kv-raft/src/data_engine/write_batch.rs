@@ -38,6 +38,7 @@ impl LocalReplicaState {
         }
         rows.iter().for_each(|row| put_or_delete(&mut batch, latest, row.key(), row.row()));
         store.update_headers(&mut batch, &rows)?;
+        let _pending = self.empty_ranges.begin_batch(&rows);
         // Sorted memtable inserts are faster. The sort is stable, so a key's last change still wins.
         let mut others: Vec<_> = writes.once.iter().chain(&index_rows).collect();
         others.sort_by_key(|(table, key, _)| (table, key));

@@ -460,7 +460,9 @@ impl LocalReplicaState {
     /// If the ingestion fails, the engine fails and the run's keys stay unreadable.
     fn finish_run(&self, store: &Store, run: &mut Option<SortedRun>) -> Result<(), DataError> {
         if let Some(run) = run.take() {
+            let pending = self.empty_ranges.begin_ingestion(run.keys().span().as_ref());
             run.ingest(store, self.shard)?;
+            drop(pending);
             let keys = self.write_buffer.rows.write().run_keys.take();
             // Free the rows outside the lock.
             drop(keys);

@@ -10,7 +10,6 @@ use kv_proto::etcd::{Selection, is_hidden};
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::etcd::shard::{Page, PageRequest, Refusal};
 use kv_proto::timestamp::Timestamp;
-use rocksdb::Snapshot;
 
 use super::index_reads::{PartialCount, SCANNED_KEYS_MAX};
 use super::shard::{CallError, EtcdShard};
@@ -18,6 +17,7 @@ use super::timestamps::JournalCursor;
 use crate::command::Versioned;
 use crate::data_engine::read::ReadView;
 use crate::data_engine::scan::{ScanAction, ScanEntry, ScanPage, ScanSpec, ScanWork};
+use crate::data_engine::scan_cursor::ScanSnapshot;
 
 /// A page ends once its keys and values reach this size.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
@@ -45,9 +45,10 @@ impl ReadView {
             return Ok(single_key_page(shard, request, self.get_exactly(range.start())?));
         }
         let is_indexed = !self.lacks_key_index();
-        let snapshot = self.snapshot()?;
+        let snapshot = self.snapshot_for_scans()?;
         let at = if revision < shard.revisions.current {
-            let next = JournalCursor::new(self, &snapshot).seek_revision(revision + 1)?.ok_or(Refusal::Compacted)?;
+            let next =
+                JournalCursor::new(self, &snapshot.rows).seek_revision(revision + 1)?.ok_or(Refusal::Compacted)?;
             Some(Timestamp(next.0 - 1))
         } else {
             // The latest versions are faster to scan than a past state.
@@ -88,7 +89,7 @@ impl ReadView {
     /// Scans the keys to return, and counts the rest. Until the key index is complete, a count scans the stored rows.
     fn scan_page(
         &self,
-        snapshot: &Snapshot<'_>,
+        snapshot: &ScanSnapshot<'_>,
         shard: &EtcdShard,
         request: &PageRequest,
         range: KeyRange,
@@ -103,7 +104,7 @@ impl ReadView {
             let spec = ScanSpec { range, limit_entries, limit_bytes: PAGE_BYTES, keys_only, at, reverse: false };
             // A scan of a past state would also read the old values that the page does not return.
             if is_indexed && (keys_only || at.is_some()) {
-                return view.scan_index(snapshot, &spec);
+                return view.scan_index(&snapshot.rows, &spec);
             }
             view.scan_snapshot(snapshot, &spec, &mut |key, work| scan_action(shard, &spec.range, key, work))
         };
@@ -120,7 +121,7 @@ impl ReadView {
         let mut count = kvs.len() as u64;
         if let Some(range) = left.take_if(|_| kvs.len() == limit) {
             let counted = if is_indexed {
-                view.count_keys(snapshot, &range, at.unwrap_or(self.last_commit()))?
+                view.count_keys(&snapshot.rows, &range, at.unwrap_or(self.last_commit()))?
             } else {
                 let found = scan(range, usize::MAX, true)?;
                 PartialCount { keys: found.entries.len() as u64, next: found.next }

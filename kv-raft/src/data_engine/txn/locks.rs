@@ -5,7 +5,7 @@
 //!
 //! Not here: rejecting conflicting commands when they are applied (`state_machine::transactions`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -25,6 +25,9 @@ const BYTES_MAX: usize = 64 << 20;
 
 /// The same limit for staged transactions. It is separate, so that they cannot crowd out the others.
 const STAGED_BYTES_MAX: usize = 1 << 30;
+
+/// The table remembers the transactions of this many removals, for the scans that were in progress meanwhile.
+const REMOVED_MAX: usize = 512;
 
 /// A lock mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +60,10 @@ struct Table {
     ranges: Vec<(KeyRange, TransactionId)>,
     bytes: usize,
     staged_bytes: usize,
+    /// The number of times that a transaction was removed or replaced.
+    removals: u64,
+    /// The transactions of the last removals, oldest first.
+    removed: VecDeque<TransactionId>,
 }
 
 /// A replica's lock table.
@@ -183,8 +190,22 @@ impl Locks {
 
     /// Empties the table before the replica's transactions are reloaded.
     pub(crate) fn clear(&self) {
-        *self.table.write() = Table::default();
+        let mut table = self.table.write();
+        *table = Table { removals: table.removals + 1, ..Table::default() };
         self.count.store(0, Ordering::Release);
+    }
+
+    /// Returns a counter that marks the present moment for [`Locks::held_since`].
+    pub(crate) fn removals(&self) -> u64 {
+        self.table.read().removals
+    }
+
+    /// Returns the transactions that were in the table at any time since it had this count of [`Locks::removals`], or
+    /// `None` if it has forgotten some.
+    pub(crate) fn held_since(&self, removals: u64) -> Option<BTreeSet<TransactionId>> {
+        let table = self.table.read();
+        let earlier = table.removed.len().checked_sub(usize::try_from(table.removals - removals).ok()?)?;
+        Some(table.removed.range(earlier..).chain(table.transactions.keys()).copied().collect())
     }
 
     /// Returns the unresolved transactions.
@@ -279,6 +300,11 @@ impl Table {
 
     fn remove(&mut self, id: TransactionId) {
         let Some(locked) = self.transactions.remove(&id) else { return };
+        self.removals += 1;
+        if self.removed.len() == REMOVED_MAX {
+            self.removed.pop_front();
+        }
+        self.removed.push_back(id);
         *self.bytes_of(&locked) -= locked.bytes;
         if !locked.ranges.is_empty() {
             self.ranges.retain(|(_, reading)| *reading != id);

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use rocksdb::perf::{PerfContext, PerfMetric};
 
 use super::crash::copy_data_directory;
 use super::reads::{rest, spec};
@@ -81,6 +82,58 @@ async fn a_transaction_step_leaves_the_async_threads_only_if_its_part_is_large_o
             is_slow
         });
         assert_eq!(found, expected, "transaction {sequence}");
+    }
+}
+
+/// Applies the prepare of a transaction that writes the key `locked`, or its abort.
+fn transaction_step(machine: &StateMachine, index: u64, sequence: u64, is_prepare: bool) {
+    let (at, sequence) = (Timestamp::from_millis(index), Sequence(sequence));
+    let participants = encode_participants(&[SHARD, ShardId(8)]);
+    let operations = if is_prepare {
+        let prepare = Step::Prepare { participants: &participants, began: at, latest: Timestamp(u64::MAX) };
+        vec![Operation::Step(prepare), Operation::Put { key: b"locked", value: b"v" }]
+    } else {
+        vec![Operation::Step(Step::Finish { commit: None })]
+    };
+    let session = Some(SessionTag { client: ClientId(1), sequence, lowest_unfinished: sequence });
+    reply_to(machine, &batch(index, at, &[Command { session, conditions: Vec::new(), operations }]));
+}
+
+#[tokio::test]
+async fn a_scan_passes_no_tombstones_of_finished_transactions() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, machine) = newest_replica(dir.path(), Duration::ZERO);
+    for sequence in 1..=100 {
+        transaction_step(&machine, 2 * sequence, sequence, true);
+        transaction_step(&machine, 2 * sequence + 1, sequence, false);
+    }
+    let scan = || engine.view(SHARD).unwrap().heeding_locks().scan(&spec(None, false));
+    let tombstones = || PerfContext::default().metric(PerfMetric::InternalDeleteSkippedCount);
+    engine.write_out(SHARD).unwrap();
+    let before = tombstones();
+    assert!(scan().is_ok());
+    transaction_step(&machine, 300, 101, true);
+    assert!(matches!(scan(), Err(DataError::Locked(ids)) if ids.len() == 1));
+    assert_eq!(tombstones(), before);
+}
+
+#[tokio::test]
+async fn a_scan_fails_on_a_transaction_that_is_prepared_in_its_snapshot_and_ends_during_the_scan() {
+    // The larger number exceeds the removals that the lock table remembers.
+    for later_transactions in [0, 600] {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, machine) = newest_replica(dir.path(), Duration::ZERO);
+        reply_to(&machine, &entry(1, vec![Operation::Put { key: b"only", value: b"v" }]));
+        transaction_step(&machine, 2, 1, true);
+        let scanned = engine.view(SHARD).unwrap().heeding_locks().scan_some(&spec(None, false), &mut |_, _| {
+            transaction_step(&machine, 3, 1, false);
+            for sequence in (2..).take(later_transactions) {
+                transaction_step(&machine, 2 * sequence, sequence, true);
+                transaction_step(&machine, 2 * sequence + 1, sequence, false);
+            }
+            ScanAction::Take
+        });
+        assert!(matches!(&scanned, Err(DataError::Locked(ids)) if ids.len() == 1), "{scanned:?}");
     }
 }
 

@@ -251,20 +251,23 @@ async fn pages_end_by_bytes_read_and_by_tombstones_and_scans_continue() -> Resul
     let site = Site::start(Settings::default().nodes(1).shards(1).line("flush_interval = \"1h\"")).await?;
     let keyspace = site.keyspace("docs", "--range").await?;
     keyspace.batch().put("a", "v").put("z", "v").await?;
-    let gone = fill(&keyspace, "gone/", 36_000).await?;
-    // A scan drains the write buffer, which would otherwise merge puts with their deletions. Each key then leaves two
-    // rows to skip, which together exceed the limit of a page.
-    ensure!(keyspace.scan().prefix("gone/").count().await? == gone.len() as u64);
-    for part in gone.iter().fold(keyspace.batch(), |batch, key| batch.delete(key)).spread().await? {
-        part.result?;
-    }
     let after_first = keyspace.scan().start("b").limit(1);
     let before_last = keyspace.scan().end("y").reverse().limit(1);
     for (scan, key) in [(after_first, "z"), (before_last, "a")] {
+        // The keys are written for each direction, because the replica remembers the tombstones that a scan has passed.
+        let gone = fill(&keyspace, "gone/", 36_000).await?;
+        // A scan drains the write buffer, which would otherwise merge puts with their deletions. Each key then leaves
+        // two rows to skip, which together exceed the limit of a page.
+        ensure!(keyspace.scan().prefix("gone/").count().await? == gone.len() as u64);
+        for part in gone.iter().fold(keyspace.batch(), |batch, key| batch.delete(key)).spread().await? {
+            part.result?;
+        }
         let page = scan.clone().page(None).await?;
         ensure!(page.entries.is_empty() && page.next.is_some(), "one page skipped all tombstones: {page:?}");
-        let found: Vec<Entry> = scan.stream().try_collect().await?;
+        let found: Vec<Entry> = scan.clone().stream().try_collect().await?;
         ensure!(found.iter().map(|entry| &entry.key).eq([key]), "{found:?}");
+        let again = scan.page(None).await?;
+        ensure!(again.entries.iter().map(|entry| &entry.key).eq([key]), "the tombstones were skipped again: {again:?}");
     }
     ensure!(keyspace.scan().count().await? == 2);
     ensure!(site.run("-k docs scan --start b --limit 1 --keys-only").await?.contains('z'));
