@@ -1,7 +1,8 @@
 //! Finds expired keys that are still stored, using an index that is sorted by expiry time.
 //!
-//! A scan has to skip deleted index entries until RocksDB compacts them, so each scan starts at the first live entry of
-//! the previous scan.
+//! The index also has tombstones until RocksDB compacts them, and after a split the entries of other shards. A scan
+//! therefore ends at the first row of any kind that is not due, or after a bounded number of such rows. The next scan
+//! starts there, or at the first entry that this one has returned.
 //!
 //! Invariants: [`NextExpiry::is_due`] is true whenever an index entry is due.
 //!
@@ -10,9 +11,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use kv_env::{BoundedIterator, IteratorOptions};
+use kv_proto::ids::ExtentId;
 use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
-use rocksdb::ReadTier;
+use rocksdb::{ReadTier, Snapshot};
 
 use super::error::DataError;
 use super::keys;
@@ -20,6 +23,42 @@ use super::layout::parts::RowKind;
 use super::options::Table;
 use super::read::ReadView;
 use super::rows::damaged;
+use super::scan_cursor::SKIPPED_PER_MOVE_MAX;
+
+/// In each extent, a scan passes this many tombstones and entries of other shards for each key that it may return.
+const PASSED_PER_KEY: usize = 16;
+
+/// A place in the index: an expiry time and an encoded key.
+type Position = (Timestamp, Bytes);
+
+/// The result of one scan of the index.
+#[derive(Debug, Default)]
+pub(crate) struct ExpiryScan {
+    /// The expired keys, with their expiry times.
+    pub(crate) keys: Vec<Position>,
+    key_bytes: usize,
+    /// The most tombstones and entries of other shards that the scan has passed in one extent.
+    pub(crate) passed: usize,
+    limits: ScanLimits,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct ScanLimits {
+    keys: usize,
+    key_bytes: usize,
+    passed: usize,
+}
+
+impl ExpiryScan {
+    /// Returns whether the scan may have ended before further expired keys, because it has passed too many other rows.
+    pub(crate) fn is_cut_short(&self) -> bool {
+        self.passed >= self.limits.passed
+    }
+
+    fn is_full(&self) -> bool {
+        self.keys.len() >= self.limits.keys || self.key_bytes >= self.limits.key_bytes
+    }
+}
 
 /// A lower bound on a replica's next expiry time. It starts at zero, which forces an initial scan.
 #[derive(Debug, Default)]
@@ -27,8 +66,8 @@ pub(crate) struct NextExpiry {
     due: AtomicU64,
     /// The earliest expiry added since the last scan.
     came: AtomicU64,
-    /// The first index entry, apart from those added since the last scan.
-    first: Mutex<(Timestamp, Bytes)>,
+    /// No entry of the replica precedes this position, apart from those added since the last scan.
+    first: Mutex<Position>,
     /// The earliest expiry that the leader's last scan found overdue.
     pub(crate) overdue_since: Mutex<Option<Timestamp>>,
 }
@@ -46,7 +85,7 @@ impl NextExpiry {
     }
 
     /// Starts a scan and returns its first index key. Expiries added from now on count for the next scan.
-    fn begin(&self) -> (Timestamp, Bytes) {
+    fn begin(&self) -> Position {
         self.due.store(u64::MAX, Ordering::Release);
         let came = Timestamp(self.came.swap(u64::MAX, Ordering::AcqRel));
         let mut first = self.first.lock();
@@ -56,8 +95,8 @@ impl NextExpiry {
         first.clone()
     }
 
-    /// Records the first index entry that a scan found.
-    fn found(&self, expires: Timestamp, key: Bytes) {
+    /// Records where the next scan starts.
+    fn found(&self, (expires, key): Position) {
         self.due.fetch_min(expires.0, Ordering::AcqRel);
         *self.first.lock() = (expires, key);
     }
@@ -73,41 +112,68 @@ impl ReadView {
 
     /// Returns up to `most` keys that have expired by `now`, with their expiry times. It stops after the key with which
     /// their size reaches `bytes_max`. Blocking.
-    pub(crate) fn expired(
-        &self,
-        now: Timestamp,
-        most: usize,
-        bytes_max: usize,
-    ) -> Result<Vec<(Timestamp, Bytes)>, DataError> {
+    pub(crate) fn expired(&self, now: Timestamp, most: usize, bytes_max: usize) -> Result<ExpiryScan, DataError> {
         let expiries = &self.replica_state().expiries;
-        let (since, from) = expiries.begin();
-        let snapshot = self.snapshot()?;
-        let mut expired = Vec::new();
-        let mut bytes = 0;
-        let mut first: Option<(Timestamp, Bytes)> = None;
-        for extent in self.areas().extents() {
-            let start = keys::meta_expiry(extent, since, &from);
-            let mut marks = self.store().scan_at(&snapshot, Table::Meta, &start, RowKind::Expiries.end(extent.0));
-            while let Some((mark, _)) = marks.row()? {
-                let (expires, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("key in the expiry index"))?;
-                let key = Bytes::copy_from_slice(key);
-                // Skip the entries of other shards that share the extent after a split.
-                if self.range().contains(&key) && self.areas().of(&key) == extent {
-                    // The next scan must find the entry again unless it has been removed.
-                    first = first.into_iter().chain([(expires, key.clone())]).min();
-                    if expires > now || expired.len() >= most || bytes >= bytes_max {
-                        break;
-                    }
-                    bytes += key.len();
-                    expired.push((expires, key));
-                }
-                marks.advance();
+        let start = expiries.begin();
+        let limits = ScanLimits { keys: most, key_bytes: bytes_max, passed: most.saturating_mul(PASSED_PER_KEY) };
+        let mut scan = ExpiryScan { limits, ..ExpiryScan::default() };
+        let ends: Result<Vec<Position>, DataError> = self.snapshot().and_then(|snapshot| {
+            let extents = self.areas().extents();
+            extents.map(|extent| self.scan_expiries(&snapshot, extent, &start, now, &mut scan)).collect()
+        });
+        // An outdated view has not seen the keys that came with a merge or a Raft snapshot.
+        if ends.is_err() || !self.areas().is_same(&self.replica_state().progress().areas) {
+            expiries.came(Timestamp(0));
+        }
+        let ends = ends?;
+        // The next scan must find the returned entries again unless they have been removed.
+        expiries.found(scan.keys.iter().chain(&ends).min().cloned().unwrap_or(start));
+        let oldest = scan.keys.iter().map(|(expires, _)| *expires).min();
+        if oldest.is_some() || !scan.is_cut_short() {
+            *expiries.overdue_since.lock() = oldest;
+        }
+        Ok(scan)
+    }
+
+    /// Adds the expired keys of one extent to `scan`, and returns the first position that it has not examined.
+    fn scan_expiries(
+        &self,
+        snapshot: &Snapshot<'_>,
+        extent: ExtentId,
+        (since, from): &Position,
+        now: Timestamp,
+        scan: &mut ExpiryScan,
+    ) -> Result<Position, DataError> {
+        let store = self.store();
+        let (start, end) = (keys::meta_expiry(extent, *since, from), RowKind::Expiries.end(extent.0));
+        let options =
+            IteratorOptions { skipped_max: SKIPPED_PER_MOVE_MAX as u64, fills_cache: true, omits_blobs: false };
+        let mut marks =
+            BoundedIterator::new(store.db(), store.table(Table::Meta), Some(snapshot), &start, &end, options);
+        marks.seek(&start);
+        let mut passed = 0;
+        loop {
+            let found = marks.row().map(|(mark, _)| mark);
+            let stop = if found.is_none() { store.checked(marks.stop_key())? } else { None };
+            let Some(mark) = found.or(stop.as_deref()) else { return Ok((Timestamp::MAX, Bytes::new())) };
+            let (expires, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("key in the expiry index"))?;
+            if expires > now || scan.is_full() || passed >= scan.limits.passed {
+                return Ok((expires, Bytes::copy_from_slice(key)));
             }
+            if let Some(stop) = stop {
+                passed += SKIPPED_PER_MOVE_MAX;
+                marks.seek(&stop);
+            } else {
+                // After a split, other shards share the extent.
+                if self.range().contains(key) && self.areas().of(key) == extent {
+                    scan.key_bytes += key.len();
+                    scan.keys.push((expires, Bytes::copy_from_slice(key)));
+                } else {
+                    passed += 1;
+                }
+                marks.step();
+            }
+            scan.passed = scan.passed.max(passed);
         }
-        *expiries.overdue_since.lock() = first.as_ref().map(|(expires, _)| *expires).filter(|expires| *expires <= now);
-        if let Some((expires, key)) = first {
-            expiries.found(expires, key);
-        }
-        Ok(expired)
     }
 }

@@ -4,8 +4,11 @@ use bytes::Bytes;
 use kv_proto::ids::LeaseId;
 
 use super::reads::spec;
+use super::split::{CHILD, order, split};
 use super::*;
+use crate::admin_command::AdminCommand;
 use crate::command::Lifetime;
+use crate::data_engine::DataError;
 
 /// How long the keys of a test live, in milliseconds.
 const TTL: u64 = 100;
@@ -49,12 +52,13 @@ async fn expired_keys_are_unreadable_and_listed_for_removal_also_after_a_restart
     drop((view, engine));
     let engine = open(dir.path());
     assert_eq!(seen(&engine), (2, 1, false));
-    let expired = |now, most| engine.view(SHARD).unwrap().expired(now, most, usize::MAX).unwrap();
+    let expired = |now, most| engine.view(SHARD).unwrap().expired(now, most, usize::MAX).unwrap().keys;
     assert_eq!(expired(at(1000 + TTL - 1), 9), []);
     let found = expired(at(1000 + TTL), 9);
     assert_eq!(found.iter().map(|(_, key)| key.as_ref()).collect::<Vec<_>>(), [b"a", b"b"]);
     assert_eq!(expired(at(5000), 1).len(), 1, "no more than asked");
-    assert_eq!(engine.view(SHARD).unwrap().expired(at(5000), 9, 1).unwrap().len(), 1, "one key reaches the size limit");
+    let limited = engine.view(SHARD).unwrap().expired(at(5000), 9, 1).unwrap();
+    assert_eq!(limited.keys.len(), 1, "one key reaches the size limit");
 
     let machine = self::machine(&engine, SHARD);
     let collect = found.iter().map(|(expired, key)| Operation::Collect { key, expired: *expired }).collect();
@@ -66,6 +70,94 @@ async fn expired_keys_are_unreadable_and_listed_for_removal_also_after_a_restart
 fn ends_so(key: &[u8], expiry: Expiry) -> Command<'_> {
     let operation = Operation::PutUntil { key, value: b"v", expiry };
     Command { session: None, conditions: Vec::new(), operations: vec![operation] }
+}
+
+/// After the timestamp of [`split`].
+const START_MS: u64 = 3_000_000;
+const SESSIONS: usize = 5000;
+const SESSION_TTL: u64 = 60_000;
+
+fn sessions() -> Vec<Vec<u8>> {
+    (0..SESSIONS).map(|number| format!("k{number:05}").into_bytes()).collect()
+}
+
+fn put_sessions(machine: &StateMachine, index: u64) {
+    let keys = sessions();
+    let puts: Vec<_> = keys.iter().map(|key| ends_so(key, Expiry::After(SESSION_TTL))).collect();
+    reply_to(machine, &batch(index, at(START_MS), &puts));
+}
+
+/// Returns the child of a split whose parent keeps all sessions.
+async fn neighbour_of_sessions(dir: &Path) -> (DataEngine, StateMachine) {
+    let (engine, mut parent) = replica(dir, Duration::ZERO);
+    apply(&mut parent, &[membership(1, &[1, 2, 3])]).await;
+    put_sessions(&parent, 2);
+    apply(&mut parent, &[split(3, b"l", 0)]).await;
+    let child = machine(&engine, CHILD);
+    (engine, child)
+}
+
+#[tokio::test]
+async fn an_expiry_scan_ends_at_the_first_entry_of_a_neighbour_that_is_not_due() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, child) = neighbour_of_sessions(dir.path()).await;
+    reply_to(&child, &batch(1, at(START_MS + 1000), &[put_until(b"price")]));
+    let now = at(START_MS + 2000);
+    let scan = engine.view(CHILD).unwrap().expired(now, SESSIONS, usize::MAX).unwrap();
+    assert_eq!((scan.keys.len(), scan.passed), (1, 0));
+    let collect = Operation::Collect { key: b"price", expired: scan.keys[0].0 };
+    reply_to(&child, &batch(2, now, &[command(collect)]));
+    let scan = engine.view(CHILD).unwrap().expired(now, SESSIONS, usize::MAX).unwrap();
+    assert_eq!((scan.keys.len(), scan.passed), (0, 0));
+    let expiries = Arc::clone(&engine.replica_state(CHILD).unwrap().expiries);
+    assert!(!expiries.is_due(at(START_MS + SESSION_TTL - 1)) && expiries.is_due(at(START_MS + 2 * SESSION_TTL)));
+}
+
+#[tokio::test]
+async fn expiry_scans_pass_each_due_entry_of_a_neighbour_once_and_in_bounded_steps() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, child) = neighbour_of_sessions(dir.path()).await;
+    reply_to(&child, &batch(1, at(START_MS + 2 * SESSION_TTL), &[put_until(b"price")]));
+    let view = engine.view(CHILD).unwrap();
+    let scans = [(); 5].map(|()| view.expired(at(START_MS + 3 * SESSION_TTL), 100, usize::MAX).unwrap());
+    let cut_short = (1600, true, 0);
+    assert_eq!(
+        scans.map(|scan| (scan.passed, scan.is_cut_short(), scan.keys.len())),
+        [cut_short, cut_short, cut_short, (200, false, 1), (0, false, 1)]
+    );
+}
+
+#[tokio::test]
+async fn an_expiry_scan_passes_no_tombstones_that_are_not_due() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, machine) = replica(dir.path(), Duration::ZERO);
+    put_sessions(&machine, 1);
+    engine.write_out(SHARD).unwrap();
+    // A snapshot keeps compactions from dropping the tombstones.
+    let _snapshot = engine.store().raw_db().snapshot();
+    let keys = sessions();
+    let deletions: Vec<_> = keys.iter().map(|key| command(Operation::Delete { key })).collect();
+    reply_to(&machine, &batch(2, at(START_MS + 1000), &deletions));
+    let last = ends_so(b"last", Expiry::After(SESSION_TTL));
+    reply_to(&machine, &batch(3, at(START_MS + 2000), &[put_until(b"price"), last]));
+    let expired = |ms| engine.view(SHARD).unwrap().expired(at(ms), SESSIONS, usize::MAX).unwrap();
+    let early = expired(START_MS + 3000);
+    assert_eq!((early.keys.len(), early.passed), (1, 0));
+    let late = expired(START_MS + 2 * SESSION_TTL);
+    assert!(late.keys.len() == 2 && late.passed >= SESSIONS, "{late:?}");
+}
+
+#[tokio::test]
+async fn keys_stay_due_after_a_change_of_the_range_has_failed_a_scan() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
+    reply_to(&machine, &batch(1, at(START_MS), &[put_until(b"price")]));
+    let outdated = engine.view(SHARD).unwrap();
+    apply(&mut machine, &[order(2, &AdminCommand::Fence { range_epoch: 0 })]).await;
+    let now = at(START_MS + 1000);
+    assert_eq!(outdated.expired(now, 9, usize::MAX).err(), Some(DataError::RangeChanged));
+    assert!(engine.replica_state(SHARD).unwrap().expiries.is_due(now));
+    assert_eq!(engine.view(SHARD).unwrap().expired(now, 9, usize::MAX).unwrap().keys.len(), 1);
 }
 
 #[tokio::test]
