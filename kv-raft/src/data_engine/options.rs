@@ -114,6 +114,10 @@ const MEMTABLE_BYTES_MIN: usize = 2 << 20;
 /// Small enough for a point read in one disk access, and large enough to compress.
 const BLOCK_BYTES: usize = 8 << 10;
 
+/// One index entry in N has a whole key and block address, and the others only differences. With RocksDB's default of 1,
+/// the indexes of small rows take as much of the block cache as their filters.
+const INDEX_RESTART_INTERVAL: i32 = 16;
+
 /// Rows of this size are stored in blob files. Each would fill a block of its own, so separating it neither worsens its
 /// compression nor adds a read to a scan.
 pub(crate) const BLOB_BYTES_MIN: usize = BLOCK_BYTES;
@@ -324,7 +328,7 @@ fn of_table(table: Table, options: &DataOptions, cache: &Cache, safepoints: &Arc
     // Compact the files with the least overlap first, to minimize write amplification.
     out.set_compaction_pri(CompactionPri::MinOverlappingRatio);
     out.set_level_compaction_dynamic_level_bytes(true);
-    // Without this, reading the head of a queue scans the tombstones of all consumed jobs.
+    // Frees the space of a queue's finished jobs, whose tombstones a scan must pass until it knows them (`empty_ranges`).
     out.add_compact_on_deletion_collector_factory(DELETED_WINDOW, DELETED_WINDOW / 2, 0.5);
     // Enabled by `Store::begin`, after the directory is validated.
     out.set_disable_auto_compactions(true);
@@ -342,6 +346,7 @@ fn blocks(table: Table) -> BlockBasedOptions {
     // With more data than memory, indexes and filters do not fit either. Partition them, cache them like data, and pin
     // their top level.
     blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    blocks.set_index_block_restart_interval(INDEX_RESTART_INTERVAL);
     blocks.set_partition_filters(true);
     blocks.set_cache_index_and_filter_blocks(true);
     blocks.set_pin_top_level_index_and_filter(true);
