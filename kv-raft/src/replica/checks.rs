@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -39,8 +39,8 @@ use crate::types::ReplicaState;
 /// The check interval of a shard without writes, whose data can still decay on disk.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// The check interval is at least this multiple of the time to read a node's stored bytes. The margin covers
-/// compression, and followers that hold more data than the leader.
+/// The check interval is at least this multiple of the time to check all replicas of a node. The margin covers growth,
+/// and followers that hold more data than the leader.
 const READ_TIME_FACTOR: u64 = 4;
 
 /// The longest interval that the amount of data can cause.
@@ -72,6 +72,8 @@ pub(super) struct Checks {
     /// Raised with each report.
     reports: watch::Sender<u64>,
     last: Mutex<LastCheck>,
+    /// The uncompressed size of the rows that the last complete check has read.
+    read_bytes: AtomicU64,
 }
 
 #[derive(Default)]
@@ -91,7 +93,17 @@ struct LastCheck {
 impl Checks {
     pub(super) fn new() -> Self {
         let last = Mutex::new(LastCheck { at: Instant::now(), index: None });
-        Self { tally: Mutex::default(), reports: watch::Sender::new(0), last }
+        Self { tally: Mutex::default(), reports: watch::Sender::new(0), last, read_bytes: AtomicU64::new(0) }
+    }
+
+    /// Estimates the bytes that the next check counts toward the rate limit. Those are uncompressed, and often several
+    /// times the replica's `stored_bytes`.
+    pub(super) fn expected_bytes(&self, stored_bytes: u64) -> u64 {
+        stored_bytes.max(self.read_bytes.load(Ordering::Relaxed))
+    }
+
+    fn completed(&self, read_bytes: u64) {
+        self.read_bytes.store(read_bytes, Ordering::Relaxed);
     }
 
     /// Index of the last check this replica took part in since its process began; 0 if none.
@@ -144,8 +156,8 @@ fn evaluate_reports(
     outcome
 }
 
-/// Returns the check interval of a node that stores `bytes` and reads `rate` bytes per second. If checks start faster
-/// than they end, each replica skips different ones, and their checksums are never compared.
+/// Returns the check interval of a node whose checks read `bytes`, at `rate` bytes per second. If checks start
+/// faster than they end, each replica skips different ones, and their checksums are never compared.
 pub(super) fn paced_interval(configured: Duration, bytes: u64, rate: u64) -> Duration {
     let seconds = bytes.saturating_mul(READ_TIME_FACTOR).checked_div(rate).unwrap_or(0);
     configured.max(Duration::from_secs(seconds).min(PACED_INTERVAL_MAX))
@@ -256,9 +268,14 @@ impl Replica {
             };
             let rate = self.context.check_rate();
             let mut pace = ReadThrottle { began: Instant::now(), bytes: 0, rate, stopping: self.stopping.clone() };
-            let taken = crate::blocking::spawn_blocking(move || view.digest(&mut |bytes| pace.read(bytes))).await;
+            let taken = crate::blocking::spawn_blocking(move || {
+                let digest = view.digest(&mut |bytes| pace.read(bytes));
+                digest.map(|digest| digest.map(|digest| (digest, pace.bytes)))
+            });
+            let taken = taken.await;
             match taken.map_err(|stopped| DataError::Failed(stopped.to_string())).and_then(|digest| digest) {
-                Ok(Some(digest)) => {
+                Ok(Some((digest, read_bytes))) => {
+                    self.checks.completed(read_bytes);
                     self.context.metrics.checks.inc();
                     failpoint!("check.report");
                     self.report_check(ChecksumReport { index, digest }).await;
@@ -443,6 +460,16 @@ mod tests {
         assert_eq!(seconds(100 << 30, 32 << 20), 12_800);
         assert_eq!(seconds(100 << 30, 0), 600);
         assert_eq!(seconds(u64::MAX, 1), PACED_INTERVAL_MAX.as_secs());
+    }
+
+    #[test]
+    fn checks_of_compressed_data_take_a_quarter_of_the_time() {
+        let (checks, stored_bytes, rate) = (Checks::new(), 62 << 30, 32 << 20);
+        assert_eq!(checks.expected_bytes(stored_bytes), stored_bytes);
+        checks.completed(3 * stored_bytes);
+        let interval = paced_interval(Duration::from_secs(600), checks.expected_bytes(stored_bytes), rate);
+        assert_eq!(interval.as_secs(), 4 * (3 * stored_bytes / rate));
+        assert_eq!(checks.expected_bytes(5 * stored_bytes), 5 * stored_bytes, "the replica has grown since");
     }
 
     #[test]

@@ -143,7 +143,8 @@ pub(super) async fn compare(shared: Arc<Shared>, check: Duration) {
         let replicas = shared.replicas();
         if measured_at.elapsed() >= check / 2 {
             measured_at = Instant::now();
-            bytes = replicas.iter().map(|replica| shared.data.estimated_bytes(replica.shard)).sum();
+            let sizes = replicas.iter().map(|replica| (replica, shared.data.estimated_bytes(replica.shard)));
+            bytes = sizes.map(|(replica, stored_bytes)| replica.checks.expected_bytes(stored_bytes)).sum();
         }
         let paced = paced_interval(check, bytes, shared.check_rate());
         replicas.iter().for_each(|replica| replica.consider_check(check, paced));
