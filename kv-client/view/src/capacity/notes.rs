@@ -11,6 +11,11 @@ use crate::nodes::forecast;
 /// A load has fallen if its ten-minute average exceeds its one-minute average by this factor.
 const FALLEN_FACTOR: f64 = 1.5;
 
+/// The budget per key whose block cache holds the indexes and filters of small keys, and the size of such a key with its
+/// value on disk (docs/sizing.md#memory-for-500-million-keys).
+const BUDGET_BYTES_PER_KEY: u64 = 10;
+const STORED_BYTES_PER_KEY: u64 = 62;
+
 pub(super) fn basis(cluster: &ClusterUsage<'_>) -> Vec<CapacityBasis> {
     let resident = cluster.members.values().map(|member| member.status.resident_bytes).max().unwrap_or(0);
     let of = |resource| {
@@ -25,8 +30,9 @@ pub(super) fn basis(cluster: &ClusterUsage<'_>) -> Vec<CapacityBasis> {
                 .to_owned(),
             Resource::Memory => format!(
                 "The larger of memory_budget and resident memory (at most {} on a node), against the machine's or \
-                 cgroup's limit. Caches fill the budget by design, so load does not add to it.",
-                human::size(resident)
+                 cgroup's limit. Caches fill the budget by design, so load does not add to it.{}",
+                human::size(resident),
+                suitable_keys(cluster).unwrap_or_default()
             ),
             Resource::Connections => {
                 "Open gRPC and Redis connections, peers included, against the node's limit.".to_owned()
@@ -35,6 +41,19 @@ pub(super) fn basis(cluster: &ClusterUsage<'_>) -> Vec<CapacityBasis> {
         CapacityBasis { resource, window: if resource == Resource::Cpu { "1-minute average" } else { "now" }, source }
     };
     Resource::ALL.map(of).into()
+}
+
+/// Returns a node's memory budget, if it reports one.
+fn budget(member: &Member<'_>) -> Option<u64> {
+    member.status.resources.as_ref().map(|limits| limits.memory_budget_bytes).filter(|bytes| *bytes > 0)
+}
+
+fn suitable_keys(cluster: &ClusterUsage<'_>) -> Option<String> {
+    let millions = cluster.members.values().filter_map(budget).min()? / BUDGET_BYTES_PER_KEY / 1_000_000;
+    Some(format!(
+        " The smallest budget caches the indexes and filters of about {} million small keys (computed, not measured).",
+        human::grouped(millions)
+    ))
 }
 
 /// Describes the disk that is full first.
@@ -56,6 +75,7 @@ pub(super) fn caveats(cluster: &ClusterUsage<'_>, times: f64) -> Vec<CapacityNot
         ("recent-start", recent_start(cluster)),
         ("falling-load", falling_load(cluster)),
         ("hot-shard", hot_shard(cluster, times)),
+        ("small-cache", small_cache(cluster)),
         ("other-files", other_files(cluster)),
         ("shared-host", shared_host(cluster)),
         ("no-spare-node", no_spare_node(cluster)),
@@ -130,6 +150,26 @@ fn hot_shard(cluster: &ClusterUsage<'_>, times: f64) -> Option<String> {
     Some(format!(
         "The leader of shard {} would need up to {cores:.2} cores, too much for one node. {remedy}.",
         shard.id
+    ))
+}
+
+/// Nodes report no number of keys, so it is computed from the size of their data.
+fn small_cache(cluster: &ClusterUsage<'_>) -> Option<String> {
+    let keys = |member: &Member<'_>| {
+        let data = member.status.replicas.iter().fold(0_u64, |sum, replica| sum.saturating_add(replica.data_bytes));
+        data / STORED_BYTES_PER_KEY
+    };
+    let is_short =
+        |member: &Member<'_>| budget(member).is_some_and(|bytes| bytes / BUDGET_BYTES_PER_KEY < keys(member));
+    let short = cluster.members.iter().filter(|(_, member)| is_short(member));
+    let most = short.clone().map(|(_, member)| keys(member)).max()?;
+    Some(format!(
+        "If the values are small, the indexes and filters of {} exceed the block cache, and a get takes several disk \
+         reads. At {STORED_BYTES_PER_KEY} stored bytes per key, a node has up to {} million keys, which need a \
+         memory_budget of {} (computed, not measured).",
+        node_names(short.map(|(id, _)| *id)),
+        human::grouped(most / 1_000_000),
+        human::size(most * BUDGET_BYTES_PER_KEY)
     ))
 }
 

@@ -296,6 +296,16 @@ fn each_limit_of_the_model_has_a_note() {
 }
 
 #[test]
+fn the_budget_for_small_keys_is_computed_from_the_size_of_the_data() {
+    let view = cluster(FOUR).limits(|limits| limits.memory_budget_bytes = 2 * GIB).zones("abcd").plan(2.0);
+    let [note] = &view.notes[..] else { panic!("{:?}", view.notes) };
+    assert_eq!(note.kind, "small-cache");
+    assert!(note.what.contains("259 million keys, which need a memory_budget of 2.4 GiB"), "{}", note.what);
+    let memory = view.basis.iter().find(|basis| basis.resource == Memory).unwrap();
+    assert!(memory.source.ends_with("214 million small keys (computed, not measured)."), "{}", memory.source);
+}
+
+#[test]
 fn the_basis_names_the_disk_that_is_full_first() {
     let fixture = cluster(THREE).statuses(|status| {
         let days = [None, Some(9), Some(40)][status.node_id as usize - 1];
