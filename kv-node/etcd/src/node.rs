@@ -1,5 +1,6 @@
 //! The interface between the etcd frontend and its node. kv-node implements it, and tests script it.
 
+use std::io;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -66,6 +67,16 @@ pub struct NumberedWrite {
     pub pending: Box<dyn Send + Sync>,
 }
 
+/// A temporary file that is first written and then read. Dropping it frees its space.
+#[tonic::async_trait]
+pub trait ScratchFile: Send {
+    /// Adds to the end of the file. Fails if the disk is short of space, or after the first read.
+    async fn append(&mut self, data: Vec<u8>) -> io::Result<()>;
+
+    /// Returns `length` bytes from `offset`.
+    async fn read_at(&mut self, offset: u64, length: usize) -> io::Result<Vec<u8>>;
+}
+
 /// A node, as the frontend of one keyspace sees it.
 #[tonic::async_trait]
 pub trait Node: Send + Sync {
@@ -101,6 +112,11 @@ pub trait Node: Send + Sync {
 
     /// Makes one attempt to change the pin with this id in `store`.
     async fn pin(&self, store: Identity, id: u64, change: PinChange, timeout: Duration) -> Result<(), ServiceError>;
+
+    /// Creates a temporary file, unless the node cannot spare one.
+    async fn scratch_file(&self) -> Option<Box<dyn ScratchFile>> {
+        None
+    }
 
     /// Lists the nodes that serve the keyspace, with URLs for a client with or without TLS.
     async fn members(&self, uses_tls: bool) -> Vec<Member>;

@@ -3,16 +3,19 @@
 //! The shard orders keys by name, and etcd by revision. A pass over the store selects the next names in etcd's order, as
 //! many as fit in memory, and their values are read as the client receives them. The first pass also measures the file.
 //! It counts as one operation, like a list. Later passes read no values, and each of their pages waits for the rate limits.
+//! If the node can spare a scratch file, the second pass sorts all remaining names through it, and is the last.
 //!
-//! Invariants: nothing is written to the node's disk but a pin; a stream that fails has no checksum.
+//! Invariants: a snapshot needs no disk space; a stream that fails has no checksum.
 //!
 //! Not here: reading such files (kv-dumps).
 
 mod source;
+mod runs;
 mod window;
 mod file;
 mod bolt;
 
+use std::io;
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
@@ -21,9 +24,11 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_memory::Charge;
 use kv_proto::pb::etcd::etcdserverpb::SnapshotResponse;
 use tokio::time::sleep;
+use tonic::Code;
 
 use self::bolt::LEAF_BYTES;
 use self::file::{SnapshotFile, Totals};
+use self::runs::{Merge, RunWriter};
 use self::source::Source;
 use self::window::{Record, Window};
 use crate::error::Error;
@@ -50,7 +55,8 @@ const STEP_KEY_BYTES: usize = 64 << 10;
 pub(crate) async fn serve(shard: Shard, caller: Arc<dyn Caller>, mut charge: Charge) -> Result<Body, Error> {
     let (source, deleted) = Source::open(shard, &*caller, &mut charge).await?;
     let fixed_bytes = charge.bytes() + BUFFER_BYTES;
-    let records = SortedRecords { source, caller, window: Window::default(), charge, fixed_bytes };
+    let records =
+        SortedRecords { source, caller, window: Window::default(), scratch: Scratch::Untried, charge, fixed_bytes };
     let next = |mut transfer: Transfer| async move {
         let message = transfer.next_message().await?;
         Ok::<_, Error>(message.map(|message| (message, transfer)))
@@ -59,19 +65,35 @@ pub(crate) async fn serve(shard: Shard, caller: Arc<dyn Caller>, mut charge: Cha
     Ok(begun.map_ok(move |transfer| stream::try_unfold(transfer, next)).try_flatten().boxed())
 }
 
+/// A snapshot's use of a scratch file.
+enum Scratch {
+    /// The next pass asks the node for a file.
+    Untried,
+    /// The file has all records that follow the window.
+    Merging(Merge),
+    /// A write has failed, so each window takes a pass.
+    Failed,
+}
+
+fn unreadable(error: &io::Error) -> Error {
+    Error::Other(Code::Aborted, format!("the node cannot read the snapshot's temporary file: {error}. Save it again"))
+}
+
 /// The leases and keys of a source, in the file's order.
 struct SortedRecords {
     source: Source,
     caller: Arc<dyn Caller>,
     window: Window,
+    scratch: Scratch,
     /// Covers `fixed_bytes`, the window, and the values of the last step.
     charge: Charge,
     fixed_bytes: usize,
 }
 
 impl SortedRecords {
-    /// Fills the window with one pass over the store. Only the first pass returns complete totals.
-    async fn scan(&mut self, bytes_min: usize) -> Result<Totals, Error> {
+    /// Makes one pass over the store. It fills the window, or `runs` if the records do not fit. Only the first pass
+    /// returns complete totals.
+    async fn scan(&mut self, bytes_min: usize, runs: &mut Option<RunWriter>) -> Result<Totals, Error> {
         self.source.shard.reserve(&mut self.charge, self.fixed_bytes + bytes_min).await?;
         let bytes_max = self.charge.account().capacity() / WINDOW_DIVISOR;
         let mut limit = bytes_min;
@@ -93,25 +115,69 @@ impl SortedRecords {
             for kv in page.keys {
                 self.window.offer(Record::Key { revision: kv.mod_revision, key: Box::from(&*kv.key) });
             }
+            from = Bytes::copy_from_slice(&page.next_key);
+            drop(page.next_key);
             let wanted = self.window.bytes().min(bytes_max);
             // The overdraft has no limit, and other responses wait for it.
             if wanted > limit && !self.charge.is_overdrawn() && self.charge.try_resize(self.fixed_bytes + wanted) {
                 limit = wanted;
             }
+            if let Some(writer) = runs.as_mut()
+                && (self.window.bytes() > limit || from.is_empty() && !writer.is_empty())
+                && let Err(error) = self.write_run(writer, limit).await
+            {
+                tracing::info!(%error, "cannot sort an etcd snapshot in a temporary file; scanning the store repeatedly");
+                (*runs, self.scratch, from) = (None, Scratch::Failed, Bytes::new());
+                self.window.restart();
+                continue;
+            }
             self.window.shrink_to(limit);
-            if page.next_key.is_empty() {
+            if from.is_empty() {
                 return Ok(totals);
             }
-            from = Bytes::copy_from_slice(&page.next_key);
         }
+    }
+
+    /// Empties the window, which may exceed its `limit` by one page.
+    async fn write_run(&mut self, writer: &mut RunWriter, limit: usize) -> io::Result<()> {
+        self.charge.set(self.fixed_bytes + limit.max(self.window.bytes()));
+        let written = writer.add(&mut self.window, limit).await;
+        self.charge.set(self.fixed_bytes + limit);
+        written
+    }
+
+    /// Finds the records that follow an empty window. Returns false if there are none.
+    async fn refill(&mut self) -> Result<bool, Error> {
+        if let Scratch::Merging(merge) = &mut self.scratch {
+            for _ in 0..STEP_RECORDS_MAX {
+                let Some(record) = merge.next().await.map_err(|error| unreadable(&error))? else { break };
+                self.window.offer(record);
+                if self.window.bytes() >= 2 * STEP_KEY_BYTES {
+                    break;
+                }
+            }
+            return Ok(self.window.bytes() > 0);
+        }
+        if !self.window.advance() {
+            return Ok(false);
+        }
+        let is_untried = matches!(self.scratch, Scratch::Untried);
+        let file = if is_untried { self.source.shard.node.scratch_file().await } else { None };
+        let mut runs = file.map(RunWriter::new);
+        let bytes_min = (self.charge.account().capacity() / LATER_WINDOW_MIN_DIVISOR).max(WINDOW_BYTES_MIN);
+        self.scan(bytes_min, &mut runs).await?;
+        if let Some(runs) = runs.filter(|runs| !runs.is_empty()) {
+            self.fixed_bytes += runs.merge_bytes();
+            self.scratch = Scratch::Merging(runs.into_merge().await.map_err(|error| unreadable(&error))?);
+        }
+        Ok(true)
     }
 
     /// Adds the next few records to the file, whose earlier output must have been sent. Returns false after the last.
     async fn write_some(&mut self, file: &mut SnapshotFile) -> Result<bool, Error> {
         self.charge.set(self.fixed_bytes + self.window.bytes());
         if self.window.bytes() == 0 {
-            let bytes_min = (self.charge.account().capacity() / LATER_WINDOW_MIN_DIVISOR).max(WINDOW_BYTES_MIN);
-            return if self.window.advance() { self.scan(bytes_min).await.map(|_| true) } else { Ok(false) };
+            return self.refill().await;
         }
         let mut leases = 0;
         let mut keys = Vec::new();
@@ -161,7 +227,7 @@ struct Transfer {
 
 impl Transfer {
     async fn begin(mut records: SortedRecords, deleted: Vec<Box<[u8]>>) -> Result<Self, Error> {
-        let totals = records.scan(WINDOW_BYTES_MIN).await?;
+        let totals = records.scan(WINDOW_BYTES_MIN, &mut None).await?;
         let file = SnapshotFile::new(records.source.header.revision, totals, &deleted);
         Ok(Self {
             records,

@@ -8,6 +8,7 @@
 
 pub(crate) mod leadership;
 pub(crate) mod members;
+mod scratch;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use kv_client::latest::WriteSequencer;
-use kv_etcd::node::{Identity, Leadership, NumberedWrite, PinChange, Quota};
+use kv_etcd::node::{Identity, Leadership, NumberedWrite, PinChange, Quota, ScratchFile};
 use kv_node_base::refusals::refused;
 use kv_node_base::time::now_ms;
 use kv_node_catalog::access::Access;
@@ -232,6 +233,10 @@ impl kv_etcd::node::Node for ServedKeyspace {
 
     async fn pin(&self, store: Identity, id: u64, change: PinChange, timeout: Duration) -> Result<(), ServiceError> {
         self.server.etcd_pin(&self.name, store.keyspace_id, id, change, timeout).await
+    }
+
+    async fn scratch_file(&self) -> Option<Box<dyn ScratchFile>> {
+        scratch::create(self.server.shared().host.context().data().clone()).await
     }
 
     async fn members(&self, uses_tls: bool) -> Vec<Member> {

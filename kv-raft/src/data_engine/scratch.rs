@@ -1,5 +1,5 @@
-//! Temporary directories for snapshot files in transit, and for sorted runs. Their files are stored like the database's
-//! own: encrypted, or in memory.
+//! Temporary directories for snapshot files in transit, for sorted runs, and for a request's external sort. Their files
+//! are stored like the database's own: encrypted, or in memory.
 //!
 //! Not here: the contents of the files (`state_machine`).
 
@@ -8,9 +8,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kv_env::{Environment, FileReader, FileWriter};
+use kv_proto::ids::SYSTEM_SHARD;
+use tokio::sync::OwnedMutexGuard;
 
+use super::DataEngine;
 use super::error::DataError;
 use super::store::Store;
+use crate::disk_space::account::{Claim, Purpose};
 
 impl Store {
     /// Returns the parent of all scratch directories.
@@ -70,5 +74,45 @@ impl Drop for ScratchDir {
         if let Err(error) = self.environment.remove_directory(&self.path) {
             tracing::warn!(folder = %self.path.display(), %error, "cannot remove a scratch directory; the next start removes it");
         }
+    }
+}
+
+/// A temporary file of a request, which is first written and then read. All calls block, and so does dropping it.
+pub struct ScratchFile {
+    engine: DataEngine,
+    writer: Option<(FileWriter, ScratchDir)>,
+    reader: Option<FileReader>,
+    _admission: OwnedMutexGuard<()>,
+}
+
+impl DataEngine {
+    /// Creates a scratch file. Returns `None` if another one exists, if the engine is in memory, or if the disk refuses.
+    /// Blocking.
+    #[must_use]
+    pub fn scratch_file(&self) -> Option<ScratchFile> {
+        let admission = self.disk().admit_scratch_file().filter(|_| !self.store().is_in_memory())?;
+        let created = ScratchDir::new(self.store(), "sort").and_then(|directory| Ok((directory.create(0)?, directory)));
+        let writer = created.inspect_err(|error| tracing::warn!(%error, "cannot create a scratch file")).ok()?;
+        Some(ScratchFile { engine: self.clone(), writer: Some(writer), reader: None, _admission: admission })
+    }
+}
+
+impl ScratchFile {
+    /// Adds to the end of the file. Fails if that would leave less than twice `disk_free_min`, or after the first read.
+    pub fn append(&mut self, data: &[u8]) -> io::Result<()> {
+        let Some((writer, _)) = &mut self.writer else { return Err(io::Error::other("the scratch file is complete")) };
+        let claim = Claim { shard: SYSTEM_SHARD, purpose: Purpose::Scratch, bytes: data.len() as u64 };
+        let _space = self.engine.claim_disk(claim).map_err(|_| io::Error::from(io::ErrorKind::StorageFull))?;
+        writer.append(data)
+    }
+
+    /// Returns `length` bytes from `offset`, or fewer at the end of the file.
+    pub fn read_at(&mut self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+        // The open file needs no name. With one, a paused reader would keep its storage key from being retired.
+        if let Some((writer, directory)) = self.writer.take() {
+            writer.close()?;
+            self.reader = Some(directory.open(0)?);
+        }
+        self.reader.as_ref().ok_or(io::ErrorKind::NotFound)?.read_at(offset, length)
     }
 }

@@ -7,6 +7,8 @@
 //! | promise | before the leader proposes the deletion | the leader refuses the request |
 //! | use | before a replica applies the entry, which takes over its shard's promises | the replica waits |
 //!
+//! A scratch file, without which its request would only be slower, claims each of its writes with a wider margin.
+//!
 //! Invariants: claims are decided one at a time, each against a new measurement; a waiting replica reserves nothing;
 //! the account decides when an entry is applied, never its result.
 //!
@@ -64,11 +66,12 @@ impl fmt::Display for DiskWait {
     }
 }
 
-/// The step of a deletion for which space is claimed.
+/// The step of a deletion for which space is claimed, or a write to a scratch file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Promise,
     Use,
+    Scratch,
 }
 
 impl Purpose {
@@ -80,6 +83,7 @@ impl Purpose {
             (Self::Use, false) => disk_critical_level(free_min),
             (Self::Promise, true) => free_min / 4,
             (Self::Use, true) => floor(free_min),
+            (Self::Scratch, _) => free_min.saturating_mul(2),
         }
     }
 }
@@ -135,6 +139,8 @@ pub struct DiskAccount {
     /// Held from a measurement until its claim is recorded. The ledger's lock is never held during a system call.
     deciding: Mutex<()>,
     free_min: AtomicU64,
+    /// Held by the only scratch file, so that paused clients cannot hold the disk with many.
+    scratch_file: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Removes a claim or a wait from the account when it is dropped.
@@ -174,6 +180,11 @@ impl DiskAccount {
     #[must_use]
     pub fn waits(&self) -> Vec<DiskWait> {
         self.ledger.lock().waits.values().copied().collect()
+    }
+
+    /// Returns the right to have a scratch file, unless another request has it.
+    pub(crate) fn admit_scratch_file(&self) -> Option<tokio::sync::OwnedMutexGuard<()>> {
+        Arc::clone(&self.scratch_file).try_lock_owned().ok()
     }
 
     /// Returns the wait of a shard's replica, if there is one.

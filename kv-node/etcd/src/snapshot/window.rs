@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 pub(super) const RECORD_OVERHEAD_BYTES: usize = 2 * size_of::<Record>() + 16;
 
 /// An item of the file, in the file's order.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Record {
     Lease { id: u64, ttl: i64 },
     Key { revision: i64, key: Box<[u8]> },
@@ -76,6 +76,11 @@ impl Window {
 
     pub(super) fn pop(&mut self) -> Option<Record> {
         self.records.pop_first().inspect(|first| self.bytes -= first.bytes())
+    }
+
+    /// Forgets the records of the current pass, so that it can begin again.
+    pub(super) fn restart(&mut self) {
+        *self = Self { start: self.start.take(), ..Self::default() };
     }
 
     /// Moves an empty window to the remaining records. Returns false if there are none.

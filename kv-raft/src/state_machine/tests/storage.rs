@@ -309,3 +309,20 @@ async fn a_snapshot_in_transit_keeps_its_key_in_use() {
     assert!(!reveals(to.path(), KEY) && !reveals(to.path(), VALUE));
     assert_eq!(follower.checksum(SHARD).unwrap(), leader.checksum(SHARD).unwrap());
 }
+
+#[test]
+fn a_scratch_file_is_encrypted_exclusive_and_bounded_by_the_free_space() {
+    let dir = disk_dir();
+    let (engine, _machine) = replica_on(&encrypted_with(1), dir.path());
+    let mut file = engine.scratch_file().unwrap();
+    assert!(engine.scratch_file().is_none());
+    [KEY, VALUE].into_iter().for_each(|data| file.append(data).unwrap());
+    assert!(!reveals(dir.path(), VALUE));
+    engine.disk().set_free_min(u64::MAX / 4);
+    assert_eq!(file.append(KEY).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    assert_eq!(file.read_at(KEY.len() as u64, 100).unwrap(), VALUE);
+    assert_eq!(std::fs::read_dir(engine.store().scratch()).unwrap().count(), 0);
+    assert_eq!(file.read_at(0, KEY.len()).unwrap(), KEY);
+    drop(file);
+    assert!(engine.scratch_file().is_some());
+}
