@@ -120,8 +120,7 @@ fn copy(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 fn all(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let pattern = Pattern::new(args.take()?)?;
     let before = db.examined_keys();
-    let (_, keys) = db.scan(0, &pattern.prefix(), usize::MAX)?;
-    let found = pattern.select(keys, |key| key)?;
+    let (_, found) = db.scan_matching(0, &pattern.prefix(), usize::MAX, pattern.matcher())?;
     db.report_scan(pattern.cost(db.examined_keys() - before, found.len()));
     Ok(Reply::array(found))
 }
@@ -131,9 +130,10 @@ fn scan(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let Options { pattern, count, kind, .. } = Options::parse(args, true)?;
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     let before = db.examined_keys();
-    let (next, keys) = db.scan(cursor, &pattern.prefix(), kind.map_or(count, |_| count.min(TYPED_KEYS_MAX)))?;
+    let count = kind.map_or(count, |_| count.min(TYPED_KEYS_MAX));
+    let (next, keys) = db.scan_matching(cursor, &pattern.prefix(), count, pattern.matcher())?;
     let mut found = Vec::new();
-    for key in pattern.select(keys, |key| key)? {
+    for key in keys {
         if kind.map_or(Ok(true), |wanted| is_of(db, &key, wanted))? {
             found.push(key);
         }

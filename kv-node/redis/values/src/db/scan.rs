@@ -22,6 +22,9 @@ use crate::rows::{self, Among, Position, head_key, user_key};
 const PAGE_KEYS: usize = 4096;
 /// A page grows by up to this many keys to end with its slot, since such a cursor needs no lookup.
 const EXTRA_KEYS_MAX: usize = 16;
+/// A page with too few keys ends once its reads have examined twice its count of stored keys, and at least this many.
+/// Redis too examines about as many keys as the count, however few match.
+const EXAMINED_KEYS_MIN: usize = 256;
 /// A count is exact up to this many keys.
 const COUNTED_KEYS_MIN: u64 = 1_000_000;
 /// A count is extrapolated only once it is this many times that of its largest slot, which may hold a hash tag.
@@ -51,8 +54,20 @@ impl KeyState {
 }
 
 impl Db {
-    /// Returns the next cursor (0 at the end), and about `count` keys with `prefix` that the caller may read.
+    /// Returns the next cursor (0 at the end), and up to about `count` keys with `prefix` that the caller may read. A page
+    /// may be short or empty before the end.
     pub fn scan(&mut self, cursor: u64, prefix: &[u8], count: usize) -> Result<(u64, Vec<Bytes>)> {
+        self.scan_matching(cursor, prefix, count, |_| Ok(true))
+    }
+
+    /// Like [`Self::scan`], but keeps only the keys that match. The others count as a part of the page, and take no memory.
+    pub(crate) fn scan_matching(
+        &self,
+        cursor: u64,
+        prefix: &[u8],
+        count: usize,
+        mut matches: impl FnMut(&[u8]) -> Result<bool>,
+    ) -> Result<(u64, Vec<Bytes>)> {
         let plain = Bytes::copy_from_slice(prefix);
         let among = if head_key(&plain) == plain { rows::below(plain) } else { rows::heads() };
         let start = self.resolve_cursor(cursor, &among)?;
@@ -60,10 +75,13 @@ impl Db {
         let mut found = Vec::new();
         let mut seen = 0;
         let mut last_slot = start.0;
-        let stop = self.walk_keys(&among, start.clone(), count_max.saturating_add(1), |slot, key| {
-            if seen >= count && slot != last_slot {
+        let examined_max = self.examined_keys().saturating_add(count.saturating_mul(2).max(EXAMINED_KEYS_MIN) as u64);
+        let stop = self.walk(&among, start.clone(), count_max.saturating_add(1), |slot, key| {
+            let is_full = if key.is_some() { seen >= count } else { self.examined_keys() >= examined_max };
+            if is_full && slot != last_slot {
                 return Ok(Some((u64::from(slot.get()), (slot, Bytes::new()))));
             }
+            let Some(key) = key else { return Ok(None) };
             // A node of an older build would take a cursor inside a slot for the end of the scan.
             if seen >= count_max
                 && self.has_new_formats()
@@ -74,9 +92,10 @@ impl Db {
             }
             seen += 1;
             last_slot = slot;
-            if self.is_listed(&key) {
+            if self.is_listed(&key) && key.starts_with(prefix) && matches(&key)? {
                 self.hold(key.len() + size_of::<Bytes>())?;
-                found.push(key);
+                // A copy, so that one match does not keep a whole read alive.
+                found.push(Bytes::copy_from_slice(&key));
             }
             Ok(None)
         })?;
@@ -84,8 +103,11 @@ impl Db {
             let position = (Slot::of(key), head_key(key));
             position >= start && stop.as_ref().is_none_or(|(_, end)| position < *end)
         };
-        found.extend(self.unstored_keys().filter(is_on_page).cloned());
-        found.retain(|key| key.starts_with(prefix));
+        for key in self.unstored_keys().filter(is_on_page) {
+            if key.starts_with(prefix) && matches(key)? {
+                found.push(key.clone());
+            }
+        }
         Ok((stop.map_or(0, |(next, _)| next), found))
     }
 
@@ -220,8 +242,19 @@ impl Db {
         &self,
         among: &Among,
         start: Position,
-        mut page_keys: usize,
+        page_keys: usize,
         mut visit: impl FnMut(Slot, Bytes) -> Result<Option<T>>,
+    ) -> Result<Option<T>> {
+        self.walk(among, start, page_keys, |slot, key| key.map_or(Ok(None), |key| visit(slot, key)))
+    }
+
+    /// Like [`Self::walk_keys`]. Between two reads, `visit` also gets the slot in which the next one starts, without a key.
+    fn walk<T>(
+        &self,
+        among: &Among,
+        start: Position,
+        mut page_keys: usize,
+        mut visit: impl FnMut(Slot, Option<Bytes>) -> Result<Option<T>>,
     ) -> Result<Option<T>> {
         let mut from = Some(start);
         while let Some(position) = &from {
@@ -230,10 +263,15 @@ impl Db {
             page_keys = page_keys.max(2 * page.len());
             for key in page.iter().filter_map(user_key) {
                 if !self.is_bookmark(&key)?
-                    && let Some(result) = visit(Slot::of(&key), key)?
+                    && let Some(result) = visit(Slot::of(&key), Some(key))?
                 {
                     return Ok(Some(result));
                 }
+            }
+            if let Some((slot, _)) = next
+                && let Some(result) = visit(slot, None)?
+            {
+                return Ok(Some(result));
             }
             from = next;
         }

@@ -8,7 +8,7 @@ use kv_resp::Reply;
 
 use crate::args::Args;
 use crate::db::Db;
-use crate::errors::{Result, SYNTAX, error};
+use crate::errors::{CommandError, Result, SYNTAX, error};
 use crate::value::tree::Entry;
 use crate::value::{Collection, Kind};
 
@@ -16,6 +16,9 @@ use crate::value::{Collection, Kind};
 const STEPS_MAX: usize = 1 << 28;
 /// A compiled pattern takes 32 times the memory of its text.
 const LONG_PATTERN_BYTES_MAX: usize = 1 << 20;
+
+const TOO_MANY_STEPS: CommandError =
+    error("ERR the pattern is too long to match against this much data: scan with a smaller COUNT");
 
 /// The glob pattern of MATCH or KEYS.
 pub(crate) struct Pattern {
@@ -52,14 +55,24 @@ impl Pattern {
         self.glob.prefix()
     }
 
+    /// Returns a function that matches the names of one command in turn, until they exceed the work limit.
+    pub(crate) fn matcher(&self) -> impl FnMut(&[u8]) -> Result<bool> {
+        let mut name_bytes = 0;
+        move |name| {
+            name_bytes += name.len();
+            self.check_work(name_bytes).map(|()| self.glob.matches(name))
+        }
+    }
+
+    /// Fails if matching names of this total size may take too long.
+    fn check_work(&self, name_bytes: usize) -> Result<()> {
+        let is_too_long = self.bytes > PATTERN_BYTES_MAX && name_bytes.saturating_mul(self.bytes) > STEPS_MAX;
+        if is_too_long { Err(TOO_MANY_STEPS) } else { Ok(()) }
+    }
+
     /// Returns the items whose names match.
     pub(crate) fn select<T>(&self, mut items: Vec<T>, name: impl Fn(&T) -> &Bytes) -> Result<Vec<T>> {
-        let steps = || items.iter().map(|item| name(item).len()).sum::<usize>().saturating_mul(self.bytes);
-        if self.bytes > PATTERN_BYTES_MAX && steps() > STEPS_MAX {
-            return Err(error(
-                "ERR the pattern is too long to match against this much data: scan with a smaller COUNT",
-            ));
-        }
+        self.check_work(items.iter().map(|item| name(item).len()).sum())?;
         items.retain(|item| self.glob.matches(name(item)));
         Ok(items)
     }

@@ -137,3 +137,47 @@ fn an_atomic_flush_deletes_every_page_of_keys() {
     assert_eq!(store.memory.run("FLUSHDB"), Reply::OK);
     assert_eq!(store.memory.count(b""), 0);
 }
+
+/// Examines a hundred keys in each read, whether or not they are within its bounds, as a shard's reads are bounded too.
+struct BoundedReads(Rc<Store>);
+
+impl Rows for BoundedReads {
+    fn get(&self, key: &Bytes) -> Result<Option<Row>> {
+        self.0.get(key)
+    }
+
+    fn keys(&self, (start, end): &Among, from: Option<&Position>, _: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
+        let (mut keys, next) = self.0.keys(&rows::heads(), from, 100)?;
+        keys.retain(|key| key >= start && key < end);
+        Ok((keys, next))
+    }
+
+    fn examined_keys(&self) -> u64 {
+        self.0.keys_read.get() as u64
+    }
+}
+
+#[test]
+fn a_scan_for_a_rare_prefix_examines_few_keys_per_page_and_finds_each_once() {
+    let rare = names("rare", 5);
+    let store = store(&[names("common", 10_000), rare.clone()].concat());
+    let mut db = Db::new(Rc::new(BoundedReads(Rc::clone(&store))), Context::default());
+    let page = |cursor, _| {
+        let before = store.keys_read.get();
+        db.scan(cursor, b"rare", 10).inspect(|_| assert!(store.keys_read.get() - before <= EXAMINED_KEYS_MIN + 200))
+    };
+    let mut found = pages(page).concat();
+    found.sort();
+    assert_eq!(found, rare);
+    let (next, all) = db.scan(0, b"rare", usize::MAX).unwrap();
+    assert_eq!((next, all.len()), (0, rare.len()));
+}
+
+#[test]
+fn keys_that_do_not_match_take_no_memory() {
+    let keys = names("many", 10_000);
+    let db = node(&store(&keys), 0);
+    let found = db.scan_matching(0, b"", usize::MAX, |key| Ok(key.ends_with(b"01230"))).unwrap();
+    assert_eq!(found, (0, vec![keys[1230].clone()]));
+    assert!(db.weight().1 < 1000, "{:?}", db.weight());
+}
