@@ -34,6 +34,7 @@ use super::leased::LeaseIndex;
 use super::mvcc::pinned_snapshots::PinnedSnapshots;
 use super::observed_writes::WriteObservers;
 use super::options::Table;
+use super::redis_writes::{RedisWrites, WrittenKinds};
 use super::row_cache::CacheGate;
 use super::rows::{self, AppliedRow, BirthRow, LogIdRow, MembershipRow, RecordRow, SplitEntryRow, damaged};
 use super::session_clock::SessionClock;
@@ -180,6 +181,7 @@ pub(crate) struct LocalReplicaState {
     pub(crate) locks: Arc<Locks>,
     pub(crate) absences: Absences,
     pub(crate) observers: WriteObservers,
+    pub(crate) redis_writes: RedisWrites,
     /// The last log index whose rows may be readable. That is slightly before their progress is published.
     pub(crate) readable_index: AtomicU64,
     /// Applied changes that are not yet in RocksDB.
@@ -221,6 +223,7 @@ impl LocalReplicaState {
             locks: Arc::default(),
             absences: Absences::default(),
             observers: WriteObservers::default(),
+            redis_writes: RedisWrites::new(),
             readable_index: AtomicU64::new(0),
             write_buffer: WriteBuffer::default(),
             deletions: AtomicU64::new(0),
@@ -360,6 +363,7 @@ impl LocalReplicaState {
         absences.forget_all();
         self.observers.record_unknown();
         self.publish(progress);
+        self.redis_writes.record(WrittenKinds::ALL);
     }
 
     /// Takes the superseded progress values. Call it before a flush, and drop the result afterwards.

@@ -26,7 +26,7 @@ use crate::blocking::off_async_threads;
 use crate::command::{Command, EtcdOperation, Expected, Form, LEASED, Operation, Replies, Reply};
 use crate::data_engine::{
     ChunkChanges, ChunkValues, ChunkWrites, DataEngine, DataError, DeletedRange, EtcdShard, LocalReplicaState,
-    Progress, RowKind, Store, Table, TransactionRecord, keys, rows,
+    Progress, RowKind, Store, Table, TransactionRecord, WrittenKinds, keys, rows,
 };
 use crate::transaction::{Step, TransactionId};
 use crate::types::{Entry, LogId, StoredMembership};
@@ -390,6 +390,7 @@ impl Core {
         let watch_position = progress.watch_position();
         let (revisions, mut deleted_ranges) = etcd.map(EtcdWriter::into_results).unwrap_or_default();
         let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends, commits_staged, revisions));
+        let written_kinds = WrittenKinds::of(&changed.latest);
         let absences = replica_state.absences.lock();
         absences.forget(store.absences(), changed.put_keys().chain(deleted_keys));
         if deleted_ranges.is_empty() {
@@ -413,6 +414,7 @@ impl Core {
         };
         replica_state.publish(progress);
         drop(absences);
+        replica_state.redis_writes.record(written_kinds);
         if values.has_omitted() || !deleted_ranges.is_empty() {
             replica_state.change_buffer.restart(&replica_state.progress());
         } else if let Some(noted) = followed {

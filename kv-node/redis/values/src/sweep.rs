@@ -40,6 +40,9 @@ const RENAMED_GRACE_MS: u64 = 24 * GRACE_MS;
 /// The most values in one [`LinkedValues`]. Any others get the grace period.
 const LINKED_VALUES_MAX: usize = 1 << 16;
 
+/// The most values in one [`OrphanSearch`]. With more, a scan costs little beside examining them.
+const LISTED_VALUES_MAX: usize = 4096;
+
 /// The values that are known to have had a head, from a search or from the command that wrote them.
 #[derive(Clone, Debug, Default)]
 pub struct LinkedValues {
@@ -179,18 +182,48 @@ fn deletion(rows: Vec<(Bytes, u64)>) -> Batch {
 
 /// Writes a garbage row for each value that its key no longer references. Returns the `earlier` of the next search.
 pub fn orphans(rows: &Rc<dyn Rows>, now: u64, earlier: &LinkedValues, commit: Commit<'_>) -> Result<LinkedValues> {
+    Ok(search_orphans(rows, now, earlier, None, commit)?.linked)
+}
+
+/// The result of a search for orphans.
+#[derive(Debug)]
+pub struct OrphanSearch {
+    /// The `earlier` of the next search.
+    pub linked: LinkedValues,
+    /// All values that have an owner row, unless there are too many.
+    pub values: Option<Vec<ValueId>>,
+}
+
+/// Like [`orphans`]. It needs no scan if it gets the `values` of a search since which no owner row was written.
+pub fn search_orphans(
+    rows: &Rc<dyn Rows>,
+    now: u64,
+    earlier: &LinkedValues,
+    values: Option<Vec<ValueId>>,
+    commit: Commit<'_>,
+) -> Result<OrphanSearch> {
     let mut linked = LinkedValues::default();
-    each(rows, Sort::Owner.prefix(), &mut |keys| {
-        for id in keys.iter().filter_map(|key| ValueId::of(key)) {
-            let Some(found) = examine(rows, id, now, earlier.versions.get(&id).copied(), commit)? else { continue };
-            if let Some(version) = found.linked_version {
-                linked.insert(id, version);
-                linked.has_renamed |= found.is_renamed;
-            }
+    let mut listed = Some(Vec::<ValueId>::new());
+    let mut visit = |id: ValueId| -> Result<()> {
+        listed.take_if(|listed| listed.len() >= LISTED_VALUES_MAX);
+        if let Some(listed) = &mut listed {
+            listed.push(id);
+        }
+        if let Some(found) = examine(rows, id, now, earlier.versions.get(&id).copied(), commit)?
+            && let Some(version) = found.linked_version
+        {
+            linked.insert(id, version);
+            linked.has_renamed |= found.is_renamed;
         }
         Ok(())
-    })?;
-    Ok(linked)
+    };
+    match values {
+        Some(values) => values.into_iter().try_for_each(visit)?,
+        None => each(rows, Sort::Owner.prefix(), &mut |keys| {
+            keys.iter().filter_map(|key| ValueId::of(key)).try_for_each(&mut visit)
+        })?,
+    }
+    Ok(OrphanSearch { linked, values: listed })
 }
 
 /// The head of a value that is still live.

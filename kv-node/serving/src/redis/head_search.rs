@@ -5,8 +5,8 @@
 //! a value that expired during the election once had a head.
 //!
 //! Invariants: a search reads only the local replica, so it wakes no shard; it skips large rows and bypasses the block
-//! cache; it drains the write buffer only once, at its start; a shard that has not changed is not searched again unless a
-//! schedule has dropped entries.
+//! cache; it drains the write buffer only once, at its start; unless a schedule has dropped entries, a shard is not
+//! searched again if it has not changed, or if it had no deadlines and has written only plain strings.
 //!
 //! Not here: the search for pages without a head (`sweep`).
 
@@ -66,6 +66,8 @@ const FOLLOWER_DELAY_MS: u64 = 20_000;
 struct ReplicaFacts {
     is_leader: bool,
     last_commit: Timestamp,
+    /// Changes with every write of a head that may have deadlines.
+    heads_version: u64,
 }
 
 /// The current or last search of one replica.
@@ -104,7 +106,9 @@ impl Search {
 
     /// Starts another search if the schedules may lack deadlines of the replica.
     fn restart_if_outdated(&mut self, facts: ReplicaFacts, now: Instant) {
-        let may_lack_deadlines = self.has_overflowed || facts.last_commit != self.facts.last_commit;
+        let may_lack_deadlines = self.has_overflowed
+            || facts.heads_version != self.facts.heads_version
+            || (self.has_found && facts.last_commit != self.facts.last_commit);
         if facts.is_leader && !self.facts.is_leader {
             *self = Self::new(facts, now);
         } else if may_lack_deadlines && self.next.is_none() && now >= self.began + self.interval() {
@@ -123,8 +127,8 @@ impl Redis {
             searches.retain(|id, _| shards.contains_key(id));
             let until = self.shared().clock.millis_or_wall() + OVERFLOW_LEAD_MS;
             let has_overflowed = self.server.redis_deadlines().take_overflow(until);
-            for (id, LocalShard { replica, .. }) in &shards {
-                let facts = ReplicaFacts { is_leader: replica.is_leader(), last_commit: replica.last_commit() };
+            for (id, shard) in &shards {
+                let facts = self.replica_facts(shard);
                 let search = searches.entry(*id).or_insert_with(|| Search::new(facts, began));
                 search.has_overflowed |= has_overflowed;
                 search.restart_if_outdated(facts, began);
@@ -147,6 +151,14 @@ impl Redis {
             }
             sleep_until(began + POLL_INTERVAL).await;
         }
+    }
+
+    fn replica_facts(&self, LocalShard { space, replica, .. }: &LocalShard) -> ReplicaFacts {
+        // A replica cannot tell the type of an encrypted head.
+        let is_plain = matches!(self.shared().cipher_for(space), Ok(None));
+        let last_commit = replica.last_commit();
+        let heads_version = if is_plain { replica.redis_row_versions().typed_heads } else { last_commit.0 };
+        ReplicaFacts { is_leader: replica.is_leader(), last_commit, heads_version }
     }
 
     /// Reads some heads. Returns `None` if the replica cannot be read now.
@@ -177,7 +189,7 @@ struct Step {
 }
 
 fn scan_spec(range: KeyRange, keys_only: bool) -> ScanSpec {
-    // Rows may be added between the two scans of a step. Any that are cut off make the shard due for another search.
+    // Rows may be added between the two scans of a step. If that cuts a run short, the next step continues there.
     ScanSpec {
         range,
         limit_entries: 2 * STEP_ROWS_MAX,
@@ -212,7 +224,11 @@ fn read_heads(
     };
     let mut heads = Vec::new();
     for range in runs.ranges {
-        heads.extend(view.scan(&scan_spec(range, false))?.entries.into_iter().filter_map(deadlines));
+        let page = view.scan(&scan_spec(range, false))?;
+        heads.extend(page.entries.into_iter().filter_map(deadlines));
+        if page.next.is_some() {
+            return Ok(Step { heads, next: page.next });
+        }
     }
     Ok(Step { heads, next })
 }
@@ -263,7 +279,17 @@ mod tests {
     use super::*;
 
     fn facts(is_leader: bool, commit: u64) -> ReplicaFacts {
-        ReplicaFacts { is_leader, last_commit: Timestamp(commit) }
+        ReplicaFacts { is_leader, last_commit: Timestamp(commit), heads_version: commit }
+    }
+
+    #[test]
+    fn writes_of_plain_strings_repeat_only_a_search_that_found_deadlines() {
+        let began = Instant::now();
+        for has_found in [false, true] {
+            let mut search = Search { next: None, has_found, ..Search::new(facts(true, 1), began) };
+            search.restart_if_outdated(ReplicaFacts { heads_version: 1, ..facts(true, 2) }, began + SEARCH_INTERVAL);
+            assert_eq!(search.next.is_some(), has_found);
+        }
     }
 
     #[test]

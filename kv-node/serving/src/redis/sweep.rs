@@ -7,7 +7,8 @@
 //!
 //! A copy of a database under another name has no schedule, so the search finds its expired values.
 //!
-//! Invariants: a shard that has not changed since its last sweep is read only once an hour, so it can hibernate.
+//! Invariants: a shard that has not changed since its last sweep is read only once an hour, so it can hibernate. A
+//! scan seeks in every slot, so it is repeated only if its result may differ: writes of small values cause none.
 //!
 //! Not here: deciding which pages are garbage (kv-values, `sweep`).
 
@@ -23,8 +24,11 @@ use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
 use kv_proto::redis_rows::{self, ValueId, holds_redis_rows};
 use kv_proto::slot::{SLOTS, Slot};
 use kv_proto::timestamp::Timestamp;
+use kv_raft::data_engine::RedisRowVersions;
 use kv_values::rows::keyspace;
-use kv_values::sweep::{LinkedValues, LiveHead, ROWS_AT_ONCE, collect, free_expired, garbage_keys, orphans};
+use kv_values::sweep::{
+    LinkedValues, LiveHead, OrphanSearch, ROWS_AT_ONCE, collect, free_expired, garbage_keys, search_orphans,
+};
 use tokio::time::{Instant, sleep};
 
 use super::database::check_level;
@@ -54,19 +58,50 @@ struct Commits {
     database: Timestamp,
 }
 
+/// The inputs of a scan for one kind of row. While they stay the same, so does its result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ScanInputs {
+    slots: RangeInclusive<Slot>,
+    /// The replica's version of those rows.
+    version: u64,
+}
+
+/// The last complete collection of a shard's garbage.
+struct Collection {
+    inputs: ScanInputs,
+    /// The shard's last commit before the collection, if that found rows. Some may have had to wait for a later write.
+    found_at: Option<Timestamp>,
+}
+
+impl Collection {
+    fn is_outdated(&self, inputs: &ScanInputs, commit: Timestamp) -> bool {
+        *inputs != self.inputs || self.found_at.is_some_and(|found_at| found_at != commit)
+    }
+}
+
 /// The last complete search of a shard for orphans.
 struct Search {
-    began: Instant,
+    /// The start of the last search that scanned the shard.
+    scanned: Instant,
+    inputs: ScanInputs,
     commits: Commits,
+    /// See [`OrphanSearch::values`].
+    values: Option<Vec<ValueId>>,
     has_renamed_values: bool,
 }
 
 impl Search {
+    /// Returns whether the next search must scan for owner rows, because they may have changed.
+    fn needs_scan(&self, inputs: &ScanInputs, now: Instant) -> bool {
+        *inputs != self.inputs || now >= self.scanned + IDLE_SWEEP_INTERVAL
+    }
+
     /// Returns whether the shard may have new garbage.
-    fn is_outdated(&self, commits: Commits, now: Instant) -> bool {
-        commits.shard != self.commits.shard
+    fn is_outdated(&self, inputs: &ScanInputs, commits: Commits, now: Instant) -> bool {
+        let has_values = self.values.as_ref().is_none_or(|values| !values.is_empty());
+        self.needs_scan(inputs, now)
+            || (has_values && commits.shard != self.commits.shard)
             || (self.has_renamed_values && commits.database != self.commits.database)
-            || now >= self.began + IDLE_SWEEP_INTERVAL
     }
 }
 
@@ -75,6 +110,7 @@ struct LedShard {
     keyspace: String,
     slots: RangeInclusive<Slot>,
     commits: Commits,
+    versions: RedisRowVersions,
 }
 
 /// Returns the slots of which a shard holds at least a part.
@@ -85,18 +121,20 @@ fn slots_of(shard: &ShardInfo) -> Option<RangeInclusive<Slot>> {
     Some(Slot::new(first)?..=Slot::new(end.checked_sub(1)?)?)
 }
 
-/// Collects the garbage rows of some slots, and returns whether nothing interrupted that.
-async fn collect_slots(workers: &Workers, slots: &RangeInclusive<Slot>) -> bool {
+/// Collects the garbage rows of some slots. Returns whether there were any, or `None` if the collection was interrupted.
+async fn collect_slots(workers: &Workers, slots: &RangeInclusive<Slot>) -> Option<bool> {
     let mut from = None;
+    let mut has_found = false;
     loop {
         let listed = workers.run(Some(slots.clone()), move |rows, _| garbage_keys(rows, from.as_ref())).await;
-        let Ok((keys, next)) = listed.result else { return false };
+        let (keys, next) = listed.result.ok()?;
+        has_found |= !keys.is_empty();
         if workers.run_each(keys, collect).await.iter().any(|(_, collected)| collected.is_err()) {
             log::debug!("a Redis sweep was interrupted; the next one will continue");
-            return false;
+            return None;
         }
         if next.is_none() {
-            return true;
+            return Some(has_found);
         }
         from = next;
     }
@@ -113,19 +151,19 @@ impl Redis {
     }
 
     async fn collect_garbage(&self) {
-        // The last commit of each shard before its last complete collection.
-        let mut collected = BTreeMap::<ShardId, Timestamp>::new();
+        let mut collected = BTreeMap::<ShardId, Collection>::new();
         loop {
             sleep(SWEEP_INTERVAL).await;
             let shards = self.led_shards();
             collected.retain(|shard, _| shards.contains_key(shard));
             let mut failed = None;
-            for (id, LedShard { keyspace, slots, commits }) in shards {
-                if collected.get(&id) != Some(&commits.shard)
+            for (id, LedShard { keyspace, slots, commits, versions }) in shards {
+                let inputs = ScanInputs { slots, version: versions.garbage };
+                if collected.get(&id).is_none_or(|last| last.is_outdated(&inputs, commits.shard))
                     && let Some(workers) = self.workers(keyspace)
                 {
-                    if collect_slots(&workers, &slots).await {
-                        collected.insert(id, commits.shard);
+                    if let Some(has_found) = collect_slots(&workers, &inputs.slots).await {
+                        collected.insert(id, Collection { inputs, found_at: has_found.then_some(commits.shard) });
                     } else {
                         failed = Some(id);
                     }
@@ -173,22 +211,28 @@ impl Redis {
             let may_search = Instant::now() >= paused_until;
             let mut search_time = Duration::ZERO;
             let mut failed = None;
-            for (id, LedShard { keyspace, slots, commits }) in shards {
+            for (id, LedShard { keyspace, slots, commits, versions }) in shards {
                 let linked = linked_values.entry(id).or_default();
                 if let Some(written) = redis_rows::database(&keyspace).and_then(|database| written.get(&database)) {
                     linked.merge(written, &slots);
                 }
                 let began = Instant::now();
-                if !may_search || searches.get(&id).is_some_and(|last| !last.is_outdated(commits, began)) {
+                let inputs = ScanInputs { slots: slots.clone(), version: versions.owners };
+                let last = searches.get(&id);
+                if !may_search || last.is_some_and(|last| !last.is_outdated(&inputs, commits, began)) {
                     continue;
                 }
                 let Some(workers) = self.workers(keyspace) else { continue };
                 let (now, earlier) = (self.shared().clock.millis().unwrap_or(0), linked.clone());
-                let Swept { result, commit_time } =
-                    workers.run(Some(slots.clone()), move |rows, commit| orphans(rows, now, &earlier, commit)).await;
+                let reused = last.filter(|last| last.values.is_some() && !last.needs_scan(&inputs, began));
+                let (scanned, values) = reused.map_or((began, None), |last| (last.scanned, last.values.clone()));
+                let search = workers
+                    .run(Some(slots.clone()), move |rows, commit| search_orphans(rows, now, &earlier, values, commit));
+                let Swept { result, commit_time } = search.await;
                 search_time += began.elapsed().saturating_sub(commit_time.unwrap_or_default());
-                if let Ok(found) = result {
-                    searches.insert(id, Search { began, commits, has_renamed_values: found.has_renamed() });
+                if let Ok(OrphanSearch { linked: found, values }) = result {
+                    let has_renamed_values = found.has_renamed();
+                    searches.insert(id, Search { scanned, inputs, commits, values, has_renamed_values });
                     *linked = found;
                 } else {
                     failed = Some(id);
@@ -216,7 +260,8 @@ impl Redis {
             for (replica, info) in local {
                 let Some(slots) = slots_of(&info).filter(|_| replica.is_leader()) else { continue };
                 let commits = Commits { shard: replica.last_commit(), database };
-                led.insert(info.id(), LedShard { keyspace: keyspace.name.clone(), slots, commits });
+                let versions = replica.redis_row_versions();
+                led.insert(info.id(), LedShard { keyspace: keyspace.name.clone(), slots, commits, versions });
             }
         }
         led
@@ -236,15 +281,54 @@ impl Redis {
 mod tests {
     use super::*;
 
+    fn inputs(last_slot: u16, version: u64) -> ScanInputs {
+        ScanInputs { slots: Slot::new(0).unwrap()..=Slot::new(last_slot).unwrap(), version }
+    }
+
+    fn commits(shard: u64, database: u64) -> Commits {
+        Commits { shard: Timestamp(shard), database: Timestamp(database) }
+    }
+
+    fn search(values: Option<Vec<ValueId>>) -> Search {
+        Search {
+            scanned: Instant::now(),
+            inputs: inputs(9, 1),
+            commits: commits(1, 1),
+            values,
+            has_renamed_values: false,
+        }
+    }
+
     #[test]
     fn an_unchanged_shard_is_swept_only_hourly_or_for_a_renamed_value() {
-        let began = Instant::now();
-        let commits = |shard, database| Commits { shard: Timestamp(shard), database: Timestamp(database) };
-        let mut search = Search { began, commits: commits(1, 1), has_renamed_values: false };
-        assert!(!search.is_outdated(commits(1, 2), began + 10 * SWEEP_INTERVAL));
-        assert!(search.is_outdated(commits(2, 2), began));
-        assert!(search.is_outdated(commits(1, 1), began + IDLE_SWEEP_INTERVAL));
+        let mut search = search(None);
+        let (began, same) = (search.scanned, inputs(9, 1));
+        assert!(!search.is_outdated(&same, commits(1, 2), began + 10 * SWEEP_INTERVAL));
+        assert!(search.is_outdated(&same, commits(2, 2), began));
+        assert!(search.is_outdated(&same, commits(1, 1), began + IDLE_SWEEP_INTERVAL));
         search.has_renamed_values = true;
-        assert!(search.is_outdated(commits(1, 2), began) && !search.is_outdated(commits(1, 1), began));
+        assert!(search.is_outdated(&same, commits(1, 2), began) && !search.is_outdated(&same, commits(1, 1), began));
+    }
+
+    #[test]
+    fn a_shard_is_scanned_for_owners_again_only_if_they_or_its_slots_have_changed() {
+        let empty = search(Some(Vec::new()));
+        let now = empty.scanned;
+        assert!(!empty.is_outdated(&inputs(9, 1), commits(2, 2), now));
+        for changed in [inputs(9, 2), inputs(10, 1)] {
+            assert!(empty.is_outdated(&changed, commits(1, 1), now) && empty.needs_scan(&changed, now));
+        }
+        // A blind write may have replaced the head of the known value.
+        let known = search(Some(vec![ValueId { slot: Slot::of(b"a"), number: 1 }]));
+        assert!(known.is_outdated(&inputs(9, 1), commits(2, 2), now) && !known.needs_scan(&inputs(9, 1), now));
+    }
+
+    #[test]
+    fn other_writes_repeat_a_collection_only_if_it_found_garbage() {
+        let mut collection = Collection { inputs: inputs(9, 1), found_at: None };
+        assert!(!collection.is_outdated(&inputs(9, 1), Timestamp(2)));
+        assert!(collection.is_outdated(&inputs(9, 2), Timestamp(1)));
+        collection.found_at = Some(Timestamp(1));
+        assert_eq!([1, 2].map(|commit| collection.is_outdated(&inputs(9, 1), Timestamp(commit))), [false, true]);
     }
 }

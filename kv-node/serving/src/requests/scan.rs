@@ -19,6 +19,7 @@ use kv_proto::keys::Layout;
 use kv_proto::levels::{FIRST, RANGE_CALLS};
 use kv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PATTERN_BYTES_MAX, VALUE_BYTES_MAX};
 use kv_proto::pb::v1::{ReadOptions, ScanRequest, ScanResponse, ScanStreamRequest};
+use kv_proto::redis_rows::Sort;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::{DataError, ReadKeys};
 use tokio::time::Instant;
@@ -111,6 +112,11 @@ fn bytes_max(scan: &ScanRequest, is_etcd: bool) -> usize {
 /// Returns whether a page belongs to a single pass over a snapshot, as in a fast backup or an export.
 fn is_bulk_page(scan: &ScanRequest, at: Option<Timestamp>) -> bool {
     validate::header_of(&scan.header).maintenance && at.is_some() && entries_max(scan) >= BULK_PAGE_ENTRIES_MIN
+}
+
+/// Returns whether a scan lists the garbage or owner rows of a Redis database, for which it reads a block of every slot.
+fn is_sweep(scan: &ScanRequest) -> bool {
+    scan.keys_only && [Sort::Garbage, Sort::Owner].into_iter().any(|sort| sort.matches(&scan.start))
 }
 
 /// Validates a streaming scan and returns the timeout for each page.
@@ -219,7 +225,7 @@ async fn read_page(
             deadline: (now + page_time).into_std(),
         };
         let clock = call.shared.clock.clone();
-        let view = if is_bulk_page(scan, at) { view.without_caching() } else { view };
+        let view = if is_bulk_page(scan, at) || is_sweep(scan) { view.without_caching() } else { view };
         let (view, _cancel_on_drop) = view.cancellable();
         match call
             .blocking(ReadKind::Scan, job.bytes_max + call.value_bytes_max(), move || job.run(&view, &clock))

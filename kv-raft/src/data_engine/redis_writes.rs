@@ -1,0 +1,90 @@
+//! Tells the background searches of a Redis database whether a replica has written the kind of row that they look for.
+//!
+//! A search visits all slots or all keys of a shard, and most writes cannot change its result.
+//!
+//! Invariants: a version changes after such a write has become readable, so a search that reads the version first misses
+//! no row. Versions start at random, so that those of a reopened replica differ too.
+//!
+//! Not here: the searches (kv-node, `redis::sweep` and `redis::head_search`).
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use kv_proto::keys::SLOT_PREFIX_BYTES;
+use kv_proto::redis_rows::{Sort, TYPED};
+
+use super::write_buffer::LatestRow;
+use super::{keys, rows};
+
+/// For each kind of row, a number that changes whenever a replica writes such a row, and may change at other times.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RedisRowVersions {
+    /// Puts and deletions of garbage rows.
+    pub garbage: u64,
+    /// Puts and deletions of owner rows.
+    pub owners: u64,
+    /// Puts of heads that are not plain strings. It does not cover encrypted values.
+    pub typed_heads: u64,
+}
+
+/// The kinds of rows that one chunk writes.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct WrittenKinds {
+    garbage: bool,
+    owners: bool,
+    typed_heads: bool,
+}
+
+impl WrittenKinds {
+    /// Stands for a change that does not name its keys.
+    pub(super) const ALL: Self = Self { garbage: true, owners: true, typed_heads: true };
+
+    /// Classifies rows. The result means nothing outside a Redis database.
+    pub(crate) fn of(written: &[LatestRow]) -> Self {
+        let mut kinds = Self::default();
+        for row in written {
+            let key = row.key().get(keys::ID_BYTES + SLOT_PREFIX_BYTES..).unwrap_or_default();
+            kinds.garbage |= Sort::Garbage.matches(key);
+            kinds.owners |= Sort::Owner.matches(key);
+            kinds.typed_heads |= row.row().is_some_and(may_be_typed);
+        }
+        kinds
+    }
+}
+
+fn may_be_typed(row: &[u8]) -> bool {
+    // The last rows of a large chunk lack their values.
+    rows::read_version(row).ok().is_none_or(|(_, value)| value.is_empty() || value.starts_with(TYPED))
+}
+
+/// The versions of one replica.
+pub(crate) struct RedisWrites {
+    garbage: AtomicU64,
+    owners: AtomicU64,
+    typed_heads: AtomicU64,
+}
+
+impl RedisWrites {
+    pub(super) fn new() -> Self {
+        let first = rand::random();
+        Self { garbage: AtomicU64::new(first), owners: AtomicU64::new(first), typed_heads: AtomicU64::new(first) }
+    }
+
+    /// Call it after the rows have become readable.
+    pub(crate) fn record(&self, WrittenKinds { garbage, owners, typed_heads }: WrittenKinds) {
+        for (version, is_written) in
+            [(&self.garbage, garbage), (&self.owners, owners), (&self.typed_heads, typed_heads)]
+        {
+            if is_written {
+                version.fetch_add(1, Ordering::Release);
+            }
+        }
+    }
+
+    pub(crate) fn versions(&self) -> RedisRowVersions {
+        RedisRowVersions {
+            garbage: self.garbage.load(Ordering::Acquire),
+            owners: self.owners.load(Ordering::Acquire),
+            typed_heads: self.typed_heads.load(Ordering::Acquire),
+        }
+    }
+}
