@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 32;
+pub const NEWEST: u32 = 33;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -193,6 +193,9 @@ pub const ADDED_TENANTS: u32 = 31;
 /// The read index for a follower covers every row that its leader has returned.
 pub const PEER_STREAMS: u32 = 32;
 
+/// One command may delete many keys of a Redis database, and keep its other rows.
+pub const REDIS_FLUSH: u32 = 33;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -216,7 +219,7 @@ const _: () = assert!(
     RETAINED_SNAPSHOT_PINS <= NEWEST && REDIS_FENCES <= NEWEST && CURSOR_ORIGINS <= NEWEST && SCRIPT_QUOTAS <= NEWEST
 );
 const _: () = assert!(NAMED_JOIN_TOKENS <= NEWEST && FIRST_GENERATIONS <= NEWEST && ETCD_SESSIONS <= NEWEST);
-const _: () = assert!(ADDED_TENANTS <= NEWEST && PEER_STREAMS <= NEWEST);
+const _: () = assert!(ADDED_TENANTS <= NEWEST && PEER_STREAMS <= NEWEST && REDIS_FLUSH <= NEWEST);
 const _: () = assert!(HISTORY <= NEWEST && QUERY_STATS <= NEWEST && TRANSIENT_REDIS_REFUSALS <= NEWEST);
 const _: () = assert!(BLOB_FILES <= NEWEST && RANGE_TOMBSTONES <= NEWEST && INGESTION <= NEWEST && PATCHES <= NEWEST);
 const _: () = assert!(REDIS_KEYSPACES <= NEWEST && SNAPSHOT_RELEASE <= NEWEST && MERGED_CHANGE_BUFFERS <= NEWEST);

@@ -211,6 +211,14 @@ pub enum Operation<'a> {
         /// The earlier timestamp.
         at: Timestamp,
     },
+    /// Like [`Operation::DeleteRange`], but deletes only the heads of Redis keys. Requires feature level
+    /// [`kv_proto::levels::REDIS_FLUSH`].
+    DeleteHeads {
+        /// The encoded start key, which selects the shard.
+        start: &'a [u8],
+        /// Like the end of a [`KeyRange`]. It may lie beyond the shard.
+        end: &'a [u8],
+    },
 }
 
 impl<'a> Operation<'a> {
@@ -239,6 +247,7 @@ impl<'a> Operation<'a> {
             | Self::Assume(Condition { key, .. })
             | Self::Add { key, .. }
             | Self::DeleteRange { start: key, .. }
+            | Self::DeleteHeads { start: key, .. }
             | Self::Release { key, .. } => Some(key),
             Self::Step(_)
             | Self::StepOf(..)

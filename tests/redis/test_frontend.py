@@ -1,4 +1,4 @@
-"""Blocked clients, client-side caching, Sentinel discovery, MONITOR and per-node counts, on three nodes."""
+"""Blocked clients, client-side caching, large databases, Sentinel discovery, MONITOR and per-node counts, on three nodes."""
 
 import os
 import re
@@ -23,6 +23,7 @@ from support.redis_cluster import (
     metric,
     redis_cluster,
     reset_database,
+    shards,
 )
 from support.wire import Connection, Reply
 
@@ -146,6 +147,54 @@ class Tracking(EmptyDatabase):
         self.write_all("doomed")
         control(nodes, "keyspace", "delete", "redis1", "--yes")
         self.await_cached("", "GET", "a")
+
+
+class LargeDatabase(EmptyDatabase):
+    """Commands on a database that has many more keys than one page of a scan."""
+
+    KEY_COUNT = 40_000
+
+    def setUp(self) -> None:
+        super().setUp()
+        for first in range(0, self.KEY_COUNT, 1000):
+            words = [word for number in range(first, first + 1000) for word in (f"key{number}", "v")]
+            self.assertEqual(self.writer.call("MSET", *words), OK)
+
+    def log_entries(self) -> int:
+        replicas = (shard["replicas"] for shard in shards(nodes, "redis0"))
+        return sum(max(int(replica["applied_index"]) for replica in own) for own in replicas)
+
+    def test_a_flush_takes_few_log_entries_keeps_scripts_and_tells_other_clients(self) -> None:
+        script = self.writer.call("SCRIPT", "LOAD", "return 1").text
+        library = "#!lua name=kept\nredis.register_function('two', function() return 2 end)"
+        self.writer.call("FUNCTION", "LOAD", library)
+        self.addCleanup(self.writer.call, "FUNCTION", "FLUSH")
+        # The hash tag a is in the last shard, far behind the page that is deleted by name.
+        self.writer.call("RPUSH", "{a}large", *["x" * 1000] * 5)
+        self.writer.call("MSET", "{a}cached", "v", "{a}watched", "v")
+        cache = Cache(self.enterContext(connect(nodes[1])))
+        cache.await_cached("v", "GET", "{a}cached")
+        watcher = self.enterContext(connect(nodes[2]))
+        watcher.call("WATCH", "{a}watched")
+
+        before = self.log_entries()
+        self.assertEqual(self.writer.call("FLUSHDB", "ASYNC"), OK)
+        # Deleting all keys by name takes an entry for every 256.
+        self.assertLess(self.log_entries() - before, self.KEY_COUNT // 256 // 2)
+        replies = self.writer.call_all([("DBSIZE",), ("EVALSHA", script, 0), ("FCALL", "two", 0)])
+        self.assertEqual([reply.text for reply in replies], [b"0", b"1", b"2"])
+        self.assertEqual(watcher.call_all([("MULTI",), ("SET", "{a}watched", "v"), ("EXEC",)])[2].items, ())
+        cache.await_cached("", "GET", "{a}cached")
+
+    def test_a_scan_for_a_rare_prefix_takes_several_calls_and_keys_takes_one(self) -> None:
+        self.writer.call("SET", "rare", "v")
+        pages = [self.writer.call("SCAN", 0, "MATCH", "rare*").items]
+        while (cursor := pages[-1][0].text) != b"0":
+            pages.append(self.writer.call("SCAN", cursor, "MATCH", "rare*").items)
+        self.assertEqual([key.text for _, keys in pages for key in keys.items], [b"rare"])
+        self.assertGreater(len(pages), 1)
+        for pattern in ("rare*", "*are"):
+            self.assertEqual([key.text for key in self.writer.call("KEYS", pattern).items], [b"rare"])
 
 
 class ClusterPorts(EmptyDatabase):

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt as _, StreamExt as _};
 use kv_memory::{Account, Owner};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
@@ -107,6 +107,15 @@ impl QueueShard {
     }
 }
 
+/// The result of one of [`Node::flush_steps`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FlushStep {
+    /// The frontend must delete these keys before it takes the next step.
+    Named(Vec<Bytes>),
+    /// The node has deleted this many keys.
+    Deleted(u64),
+}
+
 /// The node that the frontend runs on.
 #[tonic::async_trait]
 pub trait Node: Send + Sync {
@@ -135,6 +144,12 @@ pub trait Node: Send + Sync {
     /// Evaluates and commits a job at most once, or evaluates several jobs of one connection that only read. A job may
     /// access any key of its database, regardless of its queue.
     fn submit(&self, queue_id: ShardQueueId, jobs: Vec<Job>) -> PendingJobs;
+
+    /// Deletes keys of a database in bulk for an admitted FLUSHDB, one step for each item that is polled. Any number of
+    /// keys may remain at the end.
+    fn flush_steps(&self, _database: u32, _admitted: &Job) -> BoxStream<'static, Result<FlushStep, ServiceError>> {
+        stream::empty().boxed()
+    }
 
     /// Watches a key. The stream yields once the watch has started, then whenever the key may have changed. It ends if
     /// the watch fails.

@@ -19,6 +19,7 @@ mod frontend;
 mod availability;
 mod expired;
 mod field_expiry;
+mod flush;
 mod head_search;
 mod sweep;
 mod sweep_workers;

@@ -19,8 +19,8 @@ pub(crate) enum Form<'a> {
     BulkLoad,
     /// Stores the result of an increment, or refuses the increment if there is no value.
     Counter { value: Option<&'a [u8]> },
-    /// Deletes the first keys of a range.
-    RangeDeletion { start: &'a [u8], end: &'a [u8] },
+    /// Deletes the first keys of a range, or only the heads of Redis keys among them.
+    RangeDeletion { start: &'a [u8], end: &'a [u8], only_heads: bool },
     /// A step of a cross-shard transaction. The other operations of a prepare are a write.
     Step(Step<'a>),
     /// An encoded call of the etcd API.
@@ -65,7 +65,8 @@ impl<'a> Command<'a> {
             [Operation::Step(step) | Operation::StepOf(_, step), ..] => Form::Step(step),
             [Operation::Ingest, ..] => Form::BulkLoad,
             [Operation::SetCounter { value, .. }] => Form::Counter { value },
-            [Operation::DeleteRange { start, end }] => Form::RangeDeletion { start, end },
+            [Operation::DeleteRange { start, end }] => Form::RangeDeletion { start, end, only_heads: false },
+            [Operation::DeleteHeads { start, end }] => Form::RangeDeletion { start, end, only_heads: true },
             [Operation::Etcd(EtcdOperation::Call { encoded, is_small, .. })] => Form::EtcdCall { encoded, is_small },
             [Operation::Etcd(EtcdOperation::LargeDeletion { encoded, disk_bytes, .. })] => {
                 Form::LargeEtcdDeletion { encoded, disk_bytes }

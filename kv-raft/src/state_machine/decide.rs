@@ -298,7 +298,10 @@ pub(super) fn operate_as_of<'a, V: View>(
             Operation::Release { key, lease } => changes.collect(key, LEASED, Some(lease))?,
             Operation::Unpin { only } => changes.edits.push(Edit::Unpin { only }),
             // `range_deletion`, `patches` and `etcd` replace these with deletions and puts.
-            Operation::DeleteRange { .. } | Operation::Patch { .. } | Operation::Etcd(_) => {}
+            Operation::DeleteRange { .. }
+            | Operation::DeleteHeads { .. }
+            | Operation::Patch { .. }
+            | Operation::Etcd(_) => {}
             Operation::Step(_)
             | Operation::StepOf(..)
             | Operation::PinSnapshot { .. }
@@ -369,8 +372,13 @@ fn has_others<V: View>(
 }
 
 /// Returns whether an encoded key is the head of a Redis key. Other APIs can write rows among the heads that are not.
-fn is_head(key: &[u8]) -> bool {
-    let row = Bytes::copy_from_slice(key.get(SLOT_PREFIX_BYTES..).unwrap_or_default());
+pub(super) fn is_head(key: &[u8]) -> bool {
+    let row = key.get(SLOT_PREFIX_BYTES..).unwrap_or_default();
+    // Only a row that begins like an internal one needs the copies below.
+    if row.first().is_some_and(|first| *first != u8::MAX) {
+        return true;
+    }
+    let row = Bytes::copy_from_slice(row);
     user_key(&row).is_some_and(|key| head_key(&key) == row)
 }
 

@@ -173,7 +173,7 @@ impl<'c, 's> Footprint<'c, 's> {
                 | Operation::Release { key, .. }
                 | Operation::Add { key, .. }
                 | Operation::SetCounter { key, .. } => self.replaced(key)?,
-                Operation::DeleteRange { .. } => self.replaced_unknown(),
+                Operation::DeleteRange { .. } | Operation::DeleteHeads { .. } => self.replaced_unknown(),
                 // An etcd call takes effect only as the sole operation of its command.
                 Operation::Etcd(_)
                 | Operation::Step(_)

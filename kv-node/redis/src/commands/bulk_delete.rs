@@ -1,11 +1,13 @@
 //! FLUSHALL, FLUSHDB, and DEL with more keys than fit one write batch. They delete in chunks and are not atomic: other
-//! clients can see a partial result.
+//! clients can see a partial result. After its first chunks, a flush lets the node delete most keys in bulk.
 //!
 //! Invariants: once a chunk has deleted a key, a failure is reported as `PARTIAL`, and never as a refusal.
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
+use kv_proto::pb::redis::v1::Job;
 use kv_proto::slot::Slot;
 use kv_resp::Reply;
 use kv_values::args::{Args, quoted};
@@ -14,6 +16,7 @@ use kv_values::db::allows;
 use super::{commands, later};
 use crate::client::has_all;
 use crate::failure::{Failure, Result, UNANSWERED, error};
+use crate::node::FlushStep;
 use crate::session::{Session, job};
 use crate::sizes::{number, page};
 
@@ -25,6 +28,8 @@ commands! { "server":
 pub(super) const KEYS_MAX: usize = 2048;
 /// Keys per chunk. A chunk fits one write batch even if all keys have the maximum length.
 const PART_KEYS: usize = 256;
+
+const NOT_ALL_KEYS: Failure = error("NOPERM this user has no permissions to write all keys of this database");
 
 pub(super) async fn delete(session: &Session, args: Args<'_>) -> Result<Reply> {
     let database = session.client.settings().database;
@@ -45,7 +50,7 @@ pub(super) async fn flush(session: &Session, mut args: Args<'_>) -> Result<Reply
     let databases = if is_all { session.shared.node.databases() } else { vec![session.client.settings().database] };
     for &database in &databases {
         if session.client.caller().permissions(database)?.is_some_and(|permissions| !has_all(&permissions.write)) {
-            return Err(error("NOPERM this user has no permissions to write all keys of this database"));
+            return Err(NOT_ALL_KEYS);
         }
     }
     let mut deleted = 0;
@@ -57,6 +62,7 @@ pub(super) async fn flush(session: &Session, mut args: Args<'_>) -> Result<Reply
 
 async fn all_keys(session: &Session, database: u32, deleted: &mut u64) -> Result<()> {
     let mut cursor = Bytes::from("0");
+    let mut is_first_page = true;
     loop {
         begin_part(session)?;
         let scan = vec!["SCAN".into(), cursor, "COUNT".into(), KEYS_MAX.to_string().into()];
@@ -69,6 +75,33 @@ async fn all_keys(session: &Session, database: u32, deleted: &mut u64) -> Result
         if cursor == "0" {
             return Ok(());
         }
+        if std::mem::take(&mut is_first_page) {
+            in_bulk(session, database, deleted).await?;
+        }
+    }
+}
+
+/// Has the node delete keys without listing them. Each step is authorized and charged like one command.
+async fn in_bulk(session: &Session, database: u32, deleted: &mut u64) -> Result<()> {
+    let mut steps = session.shared.node.flush_steps(database, &admit_step(session, database).await?);
+    while let Some(step) = steps.next().await {
+        match step? {
+            FlushStep::Named(keys) => in_parts(session, database, keys, deleted).await?,
+            FlushStep::Deleted(keys) => *deleted += keys,
+        }
+        admit_step(session, database).await?;
+    }
+    Ok(())
+}
+
+async fn admit_step(session: &Session, database: u32) -> Result<Job> {
+    begin_part(session)?;
+    let admitted = session.admit(database, job(vec!["FLUSHDB".into()])).await?;
+    // No round checks these permissions, which may have been revoked since the command began.
+    if admitted.rights.as_ref().is_some_and(|rights| !has_all(&rights.write)) {
+        Err(NOT_ALL_KEYS)
+    } else {
+        Ok(admitted)
     }
 }
 

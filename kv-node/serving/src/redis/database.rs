@@ -295,10 +295,21 @@ impl Database {
     /// Returns one page of keys, the position of the next, and the number of stored keys that were visited.
     pub(super) async fn scan(
         &self,
-        (start, end): &Among,
+        among: &Among,
         from: Option<&Position>,
         most: usize,
     ) -> Result<(Vec<Bytes>, Option<Position>, u32), ServiceError> {
+        let (page, next) = self.scan_page(among, from, most).await?;
+        Ok((page.entries.into_iter().map(|entry| entry.key).collect(), next, page.examined))
+    }
+
+    /// Returns one page of entries without their values, and the position of the next.
+    pub(super) async fn scan_page(
+        &self,
+        (start, end): &Among,
+        from: Option<&Position>,
+        most: usize,
+    ) -> Result<(pb::ScanResponse, Option<Position>), ServiceError> {
         let start = start.clone();
         let end = end.clone();
         let page_size = i32::try_from(most).unwrap_or(i32::MAX);
@@ -311,7 +322,13 @@ impl Database {
         let Response::Scan(page) = self.call(Request::Scan(scan)).await? else { return Err(mismatched()) };
         let next = cursor::decode(bounds.fingerprint(), &page.cursor).ok();
         let next = next.and_then(|next| keys::slot_of(&next).zip(keys::decode(Layout::Hash, &next)));
-        Ok((page.entries.into_iter().map(|entry| entry.key).collect(), next, page.examined))
+        Ok((page, next))
+    }
+
+    /// Deletes the heads from the row `first` on, as many as its shard deletes in one log entry.
+    pub(super) async fn delete_heads(&self, first: &[u8]) -> Result<pb::DeleteRangeResponse, ServiceError> {
+        let response = self.call(Request::DeleteRange(requests::delete_range::heads::request(first))).await?;
+        if let Response::DeleteRange(written) = response { Ok(written) } else { Err(mismatched()) }
     }
 
     /// Returns whether [`Database::commit`] accepts batches that do not fit one request.
@@ -387,6 +404,7 @@ impl Database {
             *requests::header_mut(&mut attempt) = RequestHeader {
                 session: write.as_ref().map(|write| write.session()),
                 began: retry.began(),
+                maintenance: requests::header(&request).maintenance,
                 ..self.header(until)
             };
             let error = match self.server.call(&Requester::NODE, attempt, grpc_timeout(None)).await {

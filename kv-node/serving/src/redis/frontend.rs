@@ -26,7 +26,9 @@ use kv_raft::clock::TimeBasis;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain_future};
 use kv_redis::Frontend;
-use kv_redis::node::{Availability, CpuTime, Node, NodeInfo, PendingJobs, QueueShard, ShardQueueId, ShardSlots};
+use kv_redis::node::{
+    Availability, CpuTime, FlushStep, Node, NodeInfo, PendingJobs, QueueShard, ShardQueueId, ShardSlots,
+};
 use kv_values::limits::LARGE_REQUEST_BYTES;
 use kv_values::rows::{DATABASES, head_key, keyspace, user_key};
 use kv_values::version::RedisVersion;
@@ -151,6 +153,10 @@ impl Node for NodeAdapter {
     fn submit(&self, queue_id: ShardQueueId, jobs: Vec<Job>) -> PendingJobs {
         panic_failpoint!("redis.submit", jobs);
         self.redis.submitter.submit(queue_id, jobs)
+    }
+
+    fn flush_steps(&self, database: u32, admitted: &Job) -> BoxStream<'static, Result<FlushStep, ServiceError>> {
+        self.redis.flush_steps(database, admitted)
     }
 
     fn changes(&self, database: u32, key: &Bytes) -> BoxStream<'static, ()> {

@@ -1,10 +1,12 @@
 //! The `DeleteRange` request: one step of deleting the keys of a prefix or range.
 //!
-//! The receiving node coordinates a client's step. Only the request of a [`tombstone`] is routed to a shard.
+//! The receiving node coordinates a client's step. Only the request of a [`tombstone`], or of a deletion of [`heads`],
+//! is routed to a shard.
 //!
 //! Not here: sending a step's scans and writes (`serve::delete_range`).
 
 pub mod deletion;
+pub(crate) mod heads;
 pub(crate) mod listed_key;
 mod batch_size;
 mod tombstone;
@@ -12,7 +14,8 @@ mod tombstone;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
-use kv_proto::levels::RANGE_TOMBSTONES;
+use kv_proto::keys::keyspace_range;
+use kv_proto::levels::{RANGE_TOMBSTONES, REDIS_FLUSH};
 use kv_proto::limits::DELETE_RANGE_BYTES_MAX;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{DeleteRangeRequest, DeleteRangeResponse, ResponseHeader};
@@ -45,11 +48,19 @@ impl Kind for DeleteRangeRequest {
         self.cursor.len() + DELETE_RANGE_BYTES_MAX
     }
 
-    /// Routes a tombstone by its first key. Any other request fails with `CrossShard`, which makes the receiving node
-    /// coordinate it.
+    /// Routes a tombstone or a deletion of heads by its first key. Any other request fails with `CrossShard`, which makes
+    /// the receiving node coordinate it.
     fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
-        input.refuse_redis("SCAN and UNLINK, or FLUSHDB")?;
-        let range = tombstone::range_of(self).and_then(|range| input.space.range(range.start(), range.end(), 0).ok());
+        let range = match (input.refuse_redis("SCAN and UNLINK, or FLUSHDB"), heads::first_of(self)) {
+            // Only a Redis database has heads.
+            (Err(_), Some(first)) => {
+                KeyRange::new(input.space.encode(&first), keyspace_range(input.space.id).end().clone())
+            }
+            (Err(refusal), None) => return Err(refusal),
+            (Ok(()), _) => {
+                tombstone::range_of(self).and_then(|range| input.space.range(range.start(), range.end(), 0).ok())
+            }
+        };
         let range = range.ok_or(ServiceError::CrossShard { first: ShardId(0), second: ShardId(0) })?;
         let keys = Keys::WithRanges { keys: vec![range.start().clone()], ends: vec![range.end().clone()] };
         Ok((input.routing.shard_of(input.header, range.start())?, keys))
@@ -81,9 +92,9 @@ impl Kind for DeleteRangeRequest {
         if self.dry_run { None } else { Some(self) }
     }
 
-    /// Only a tombstone enters the Raft log.
+    /// Only a tombstone or a deletion of heads enters the Raft log.
     fn level(&self) -> u32 {
-        RANGE_TOMBSTONES
+        if heads::first_of(self).is_some() { REDIS_FLUSH } else { RANGE_TOMBSTONES }
     }
 }
 
@@ -103,7 +114,11 @@ impl Write for DeleteRangeRequest {
     fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
         let Keys::WithRanges { keys, ends } = keys else { return Err(kind_mismatch()) };
         let (start, end) = keys.first().zip(ends.first()).ok_or_else(kind_mismatch)?;
-        Ok((Vec::new(), vec![Operation::DeleteRange { start, end }]))
+        let operation = match heads::first_of(self) {
+            Some(_) => Operation::DeleteHeads { start, end },
+            None => Operation::DeleteRange { start, end },
+        };
+        Ok((Vec::new(), vec![operation]))
     }
 
     fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Option<Response> {

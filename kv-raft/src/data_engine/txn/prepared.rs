@@ -188,6 +188,7 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         | Operation::Add { key, .. }
         | Operation::SetCounter { key, .. }
         | Operation::DeleteRange { start: key, .. }
+        | Operation::DeleteHeads { start: key, .. }
         | Operation::Expire { key, .. } => Some((key, Access::Write)),
         Operation::Collect { .. }
         | Operation::Release { .. }

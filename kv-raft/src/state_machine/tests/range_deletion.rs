@@ -1,5 +1,9 @@
 //! A command that deletes a range has the effect of deleting its first keys one by one.
 
+use kv_proto::ids::KeyspaceId;
+use kv_proto::redis_rows::{Sort, TYPED, head_key};
+use kv_proto::slot::Slot;
+
 use super::reads::spec;
 use super::snapshots::eventually;
 use super::*;
@@ -126,4 +130,82 @@ async fn a_range_deletion_stops_at_a_locked_key() {
     let from_locked = [command(Operation::DeleteRange { start: b"b", end: b"" })];
     assert_eq!(reply_to(&machine, &batch(4, at(4), &from_locked)).0, [Reply::Locked]);
     assert_eq!(keys_of(&engine), [b"b", b"c"]);
+}
+
+fn redis_row(slot: u16, row: &[u8]) -> Vec<u8> {
+    kv_proto::keys::encode_at(KeyspaceId(7), Slot::new(slot), row).to_vec()
+}
+
+/// Returns the encoded key of an internal row.
+fn internal_row(slot: u16, sort: Sort, number: usize) -> Vec<u8> {
+    redis_row(slot, &sort.key(Slot::new(slot).unwrap(), &[&number.to_be_bytes()]))
+}
+
+#[tokio::test]
+async fn a_deletion_of_heads_keeps_all_other_rows_of_a_redis_database() {
+    let mut heads: Vec<_> = (0..1500).map(|number| redis_row(number / 300, &key(number.into()))).collect();
+    heads.extend((0..300).map(|number| redis_row(3, format!("z{number}").as_bytes())));
+    heads.extend([&b""[..], b"\xffp"].map(|name| redis_row(2, &head_key(&bytes::Bytes::from_static(name)))));
+    // The pages are enough for a seek, and the bookmark lies between heads.
+    let mut kept: Vec<_> = (0..200).map(|number| internal_row(1, Sort::Page, number)).collect();
+    kept.extend([Sort::Answers, Sort::Garbage, Sort::Owner, Sort::Script].map(|sort| internal_row(2, sort, 0)));
+    kept.push(redis_row(3, kv_proto::bookmark::KEY));
+    let puts = [several(heads.iter().chain(&kept).map(|key| Operation::Put { key, value: b"value" }))];
+    let one_by_one = several(heads.iter().map(|key| Operation::Delete { key }));
+    let at_once = command(Operation::DeleteHeads { start: b"", end: b"" });
+    let mut results = Vec::new();
+    for deletion in [one_by_one, at_once] {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, machine) = newest_replica(dir.path(), Duration::ZERO);
+        let watcher = engine.follow(SHARD).unwrap();
+        reply_to(&machine, &batch(1, at(1), &puts));
+        assert_eq!(deleted(&machine, &batch(2, at(2), &[deletion])) as usize, heads.len());
+        engine.write_out(SHARD).unwrap();
+        assert_eq!(keys_of(&engine), kept);
+        let changes = watcher.after(at(1), None, usize::MAX).unwrap().changes;
+        assert_eq!(changes.iter().filter(|change| change.version.is_none()).count(), heads.len());
+        results.push(engine.checksum(SHARD).unwrap());
+    }
+    assert!(results[0] == results[1]);
+}
+
+#[tokio::test]
+async fn a_repeated_deletion_of_heads_keeps_later_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, machine) = newest_replica(dir.path(), Duration::ZERO);
+    let head = redis_row(0, b"a");
+    let deletion = [Command {
+        session: Some(SessionTag { client: ClientId(1), sequence: Sequence(1), lowest_unfinished: Sequence(1) }),
+        ..command(Operation::DeleteHeads { start: &head, end: b"" })
+    }];
+    reply_to(&machine, &batch(1, at(1), &[put(&head, b"old")]));
+    assert_eq!(deleted(&machine, &batch(2, at(2), &deletion)), 1);
+    reply_to(&machine, &batch(3, at(3), &[put(&head, b"new")]));
+    assert_eq!(deleted(&machine, &batch(4, at(4), &deletion)), 1);
+    assert_eq!(engine.view(SHARD).unwrap().get(&head).unwrap().unwrap().value, "new");
+}
+
+#[tokio::test]
+async fn only_the_rows_that_a_redis_search_looks_for_change_its_version() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, machine) = newest_replica(dir.path(), Duration::ZERO);
+    let versions = || engine.replica_state(SHARD).unwrap().redis_writes.versions();
+    let head = redis_row(0, b"a");
+    let [garbage, owner, answers] = [Sort::Garbage, Sort::Owner, Sort::Answers].map(|sort| internal_row(0, sort, 0));
+    let writes = [
+        (put(&head, b"text"), [false, false, false]),
+        (put(&answers, b"OK"), [false, false, false]),
+        (put(&garbage, b"pages"), [true, false, false]),
+        (put(&owner, b"a"), [false, true, false]),
+        (command(Operation::Delete { key: &owner }), [false, true, false]),
+        (put(&head, TYPED), [false, false, true]),
+        (command(Operation::Expire { key: &head, expiry: Some(Expiry::After(9000)) }), [false, false, true]),
+    ];
+    for (index, (write, expected)) in (1..).zip(writes) {
+        let old = versions();
+        reply_to(&machine, &batch(index, at(index), &[write]));
+        let new = versions();
+        let changed = [new.garbage != old.garbage, new.owners != old.owners, new.typed_heads != old.typed_heads];
+        assert_eq!(changed, expected, "entry {index}");
+    }
 }
