@@ -12,7 +12,9 @@
 #include <unistd.h>
 
 /* The numbers and the layout must match bad_disk.rs. */
-enum fault { NONE, SYNC_FAILS, SYNC_LIES, WRITE_FAILS, DISK_FULL, TORN, ROT, SHORT_READ, READ_FAILS, SLOW, DIES, HANGS };
+enum fault {
+    NONE, SYNC_FAILS, SYNC_LIES, WRITE_FAILS, DISK_FULL, TORN, ROT, SHORT_READ, READ_FAILS, SLOW, DIES, HANGS, SLOW_READ
+};
 
 struct control {
     uint32_t fault, skip, times, hits, delay_us;
@@ -138,6 +140,7 @@ ssize_t pwrite(int fd, const void *from, size_t bytes, off_t at) {
 
 ssize_t pread64(int fd, void *to, size_t bytes, off64_t at) {
     uint32_t fault = armed();
+    if (fault == SLOW_READ && hit(fd)) usleep(control->delay_us);
     int is_hit = fault >= ROT && fault <= READ_FAILS && bytes && hit(fd);
     if (is_hit && fault == READ_FAILS) return fail(EIO);
     if (is_hit && fault == SHORT_READ) return 0;

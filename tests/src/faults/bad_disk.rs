@@ -45,6 +45,8 @@ pub enum Fault {
     Dies = 10,
     /// A sync waits until the library is disarmed.
     Hangs = 11,
+    /// A read takes longer, however many others run at the same time.
+    SlowRead = 12,
 }
 
 /// Selects the calls that suffer a fault.
@@ -110,6 +112,11 @@ impl BadDisk {
     /// Adds `delay` to every sync of an SST file, which slows flushes and compactions but not the Raft log.
     pub fn delay_table_syncs(&self, delay: Duration) -> Result<()> {
         self.arm_with_delay(Rule { fault: Fault::Slow, part: "", suffix: ".sst", skip: 0, times: u32::MAX }, delay)
+    }
+
+    /// Adds `delay` to every read of an SST file, as on a network disk with unlimited parallelism.
+    pub fn delay_table_reads(&self, delay: Duration) -> Result<()> {
+        self.arm_with_delay(Rule { fault: Fault::SlowRead, part: "", suffix: ".sst", skip: 0, times: u32::MAX }, delay)
     }
 
     /// Makes a sync of RocksDB's directory hang for an hour, after `skip` others.

@@ -88,7 +88,7 @@ fn kind(fault: Fault) -> &'static str {
         Fault::Rot => "rot",
         Fault::ShortRead => "short read",
         Fault::SyncLies => "lie",
-        Fault::Slow | Fault::Hangs => "slow",
+        Fault::Slow | Fault::Hangs | Fault::SlowRead => "slow",
     }
 }
 
