@@ -9,6 +9,7 @@ STORMS = {
     "cluster": "at full load",
     "secure": "with TLS, encryption and limited roles",
     "standby": "with a standby cluster",
+    "small-caches": "with caches that are too small",
     "scheduled": "by fixed schedules",
     "encryption": "with encryption at rest",
     "languages": "with clients of all languages",

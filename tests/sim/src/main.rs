@@ -24,6 +24,7 @@ mod clients;
 mod times;
 mod environment;
 mod node;
+mod evictions;
 
 mod world;
 

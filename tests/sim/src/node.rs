@@ -30,6 +30,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use turmoil::Sim;
 
+use crate::evictions;
 use crate::plan::{BULK, BULK_SHARE};
 use crate::world::World;
 
@@ -200,10 +201,18 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
         redis.start(&grpc, vec![(kv_redis::Port::Ordinary, address, listener)], port);
         listeners.insert(0, redis);
     }
+    let served = async {
+        tokio::select! {
+            why = node_running.failed() => Err(why),
+            _ = node_running.refused() => Ok(Ended::Refused),
+            () = stop.notified() => Ok(Ended::Stopped),
+        }
+    };
+    // A biased choice draws no random number, so seeds without evictions keep their runs.
     let ended = tokio::select! {
-        why = node_running.failed() => return Err(why),
-        _ = node_running.refused() => Ended::Refused,
-        () = stop.notified() => Ended::Stopped,
+        biased;
+        ended = served => ended?,
+        never = evictions::run(world, node, node_running.shared()) => match never {},
     };
     let limit = config.shutdown_timeout;
     tokio::select! {
@@ -263,7 +272,7 @@ fn config(world: &World, node: usize) -> Config {
         log_bytes_kept: plan.log_bytes_kept.unwrap_or(defaults.log_bytes_kept),
         snapshot_bytes_per_second: plan.snapshot_bytes_per_second.max(snapshot_rate_min),
         log_cache: 16 << 20,
-        // Large enough that nothing is evicted. The data engine asserts that after each flush.
+        // Large enough that no cache fills up. The data engine asserts that after each flush.
         data_cache: 64 << 20,
         data_write_buffer: 8 << 20,
         shutdown_timeout: Duration::from_secs(15),

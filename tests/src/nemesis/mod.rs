@@ -8,6 +8,7 @@ pub mod variant;
 mod secure;
 mod permissions;
 mod standby;
+mod small_caches;
 pub mod data_calls;
 pub mod etcd;
 pub mod storm;

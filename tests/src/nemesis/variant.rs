@@ -1,6 +1,6 @@
-//! Runs a storm from the start of its cluster to the line for docs/results/tests.md, in one of three variants.
+//! Runs a storm from the start of its cluster to the line for docs/results/tests.md, in one of its variants.
 //!
-//! Not here: the storm itself (storm), and the additions of the variants (secure, standby).
+//! Not here: the storm itself (storm), and the additions of the variants (secure, standby, `small_caches`).
 
 use std::fs::File;
 use std::io::BufWriter;
@@ -9,7 +9,7 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::schedule::Schedule;
-use super::{secure, standby, storm};
+use super::{secure, small_caches, standby, storm};
 use crate::cluster::Cluster;
 use crate::cluster::data_files;
 use crate::load::mixed::{self, MixedLoad};
@@ -23,6 +23,8 @@ pub enum Variant {
     Secure,
     /// A primary and a standby cluster, both with faults; the standby is promoted at the end
     Standby,
+    /// One insecure cluster whose caches are too small for its data
+    SmallCaches,
 }
 
 impl Variant {
@@ -33,15 +35,16 @@ impl Variant {
             Self::Plain => "cluster",
             Self::Secure => "secure",
             Self::Standby => "standby",
+            Self::SmallCaches => "small-caches",
         }
     }
 
-    /// The client groups of its full load. Re-encryption and a second cluster need their share of the machine.
+    /// The client groups of its full load. Re-encryption, cache misses and a second cluster need their share of the machine.
     #[must_use]
     pub fn client_groups(self) -> usize {
         match self {
             Self::Plain => mixed::CLIENT_GROUPS,
-            Self::Secure => mixed::CLIENT_GROUPS / 2,
+            Self::Secure | Self::SmallCaches => mixed::CLIENT_GROUPS / 2,
             Self::Standby => mixed::CLIENT_GROUPS / 4,
         }
     }
@@ -57,12 +60,18 @@ impl Variant {
     ) -> Result<()> {
         let mut campaign = storm::campaign(kind, schedule);
         let settings = storm::settings(schedule.nodes);
-        let mut cluster = Cluster::start(if self == Self::Secure { settings.encrypted() } else { settings }).await?;
+        let settings = match self {
+            Self::Plain | Self::Standby => settings,
+            Self::Secure => settings.encrypted(),
+            Self::SmallCaches => settings.line(small_caches::SETTING),
+        };
+        let mut cluster = Cluster::start(settings).await?;
         mixed::prepare(cluster.admin().await?).await?;
         let after = match self {
             Self::Plain => storm::run_prepared(&mut cluster, schedule, load).await?,
             Self::Secure => secure::run(&mut cluster, schedule, load, &mut campaign).await?,
             Self::Standby => standby::run(&mut cluster, schedule, load, &mut campaign).await?,
+            Self::SmallCaches => small_caches::run(&mut cluster, schedule, load, &mut campaign).await?,
         };
         if let Some(file) = history {
             after.history.write(BufWriter::new(File::create(file)?))?;

@@ -64,6 +64,17 @@ async fn every_shard_accepts_writes_while_one_node_is_sick() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: another storm; some seeds of the gate's simulation evict their caches too"]
+async fn caches_that_are_too_small_violate_no_guarantee() -> Result<()> {
+    let _alone = gate::only_storm().await;
+    let (variant, schedule) = (Variant::SmallCaches, Schedule::random(kv_tier::seed(), 3, Duration::from_secs(120)));
+    let replay = format!("replay: just nemesis {} 2 --nodes 3 --variant small-caches", schedule.seed);
+    let usual = MixedLoad::of_storm(schedule.seed, schedule.length);
+    let load = MixedLoad { client_groups: usual.client_groups.min(variant.client_groups()), ..usual };
+    variant.run(variant.kind(), &schedule, load, None).await.context(replay)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn counters_and_range_calls_are_exact_in_a_storm_with_splits_and_merges() -> Result<()> {
     let _alone = gate::only_storm().await;
     let schedule = Schedule::random(kv_tier::seed(), 4, Duration::from_secs(kv_tier::choose(15, 60)));
