@@ -16,7 +16,7 @@ import bench_models
 from bench_derived import with_derived_rows
 from bench_goals import goal_table
 from bench_results import Runs, parse
-from bench_sections import SECTIONS, section
+from bench_sections import OPTIONAL, SECTIONS, section
 from bench_summary import build, headline, limits, main_runs
 from markdown import replace_block
 
@@ -61,8 +61,9 @@ def files(runs: Runs, read: Callable[[str], str]) -> dict[str, str]:
     for path, texts in blocks(runs).items():
         contents[path] = read(path)
         for name, text in texts.items():
+            missing = "" if name in OPTIONAL else "Not measured."
             try:
-                contents[path] = replace_block(contents[path], name, text or "Not measured.")
+                contents[path] = replace_block(contents[path], name, text or missing)
             except ValueError as error:
                 raise ValueError(f"{path}: {error}") from error
     if "etcd" in runs:

@@ -32,7 +32,8 @@ THREE_NODES, TWELVE_NODES = "3 nodes", "12 nodes"
 
 
 def with_derived_rows(run: Run) -> Run:
-    derive = {"overload": _overload, "large": _large, "scale-out": _scale_out}.get(run.benchmark)
+    derivations = {"overload": _overload, "large": _large, "hundred-million": _large, "scale-out": _scale_out}
+    derive = derivations.get(run.benchmark)
     return replace(run, rows=[*run.rows, *derive(run)]) if derive else run
 
 

@@ -7,7 +7,7 @@ from statistics import median
 
 from bench_derived import MEAN, MEAN_LOADS, THREE_NODES, TWELVE_NODES, WHOLE_RUN
 from bench_results import BASELINE, FAILED, REQUESTS, Runs, Source
-from bench_sections import EMULATED_LOADS
+from bench_sections import EMULATED_LOADS, OPTIONAL
 from bench_tables import exact, number, quantity, ratio, span, unit_suffix
 from markdown import significant, table
 
@@ -135,6 +135,22 @@ def _large_data() -> Iterator[Goal]:
         yield Goal(title, restore, at_least, at_most, baseline=replace(restore, load="small values: load"))
 
 
+def _many_keys() -> Iterator[Goal]:
+    for operation in ["delete", "put with a TTL", "put during a backup", "Redis GET"]:
+        source = Source("many-keys", "slow disk", REQUESTS, operation)
+        yield versus(f"slow disk: {operation} / get", source, "get", at_least=0.5)
+    for load, title in [
+        ("queue", "a queue's poll: CPU after 40,000 jobs / at first"),
+        ("expiry", "expiry beside many keys: CPU after a split / without the split"),
+    ]:
+        yield versus(title, Source("many-keys", load, "CPU"), BASELINE, at_most=2)
+    yield Goal("`FLUSHDB ASYNC` of many keys", Source("many-keys", "FLUSHDB", "time"), at_most=1000)
+    yield Goal("a Redis database with one `SET` a second: CPU", Source("many-keys", "idle Redis", "CPU"), at_most=1)
+    memory = Source("hundred-million", WHOLE_RUN, "highest memory")
+    yield Goal("many keys on three nodes: peak memory", memory, at_most="budget_mib")
+    yield Goal("many keys on three nodes: failed checks", replace(memory, measure="failed checks"), at_most=0)
+
+
 def _footprint() -> Iterator[Goal]:
     for load in ["unwatched", "watched"]:
         yield Goal(f"1,000 idle shards, {load}: CPU of a node", Source("idle", load, "CPU"), at_most=1)
@@ -219,7 +235,16 @@ def _etcd_api() -> Iterator[Goal]:
         yield Goal(f"`{benchmark}`: failed requests", Source(benchmark, WHOLE_RUN, FAILED), at_most=0)
 
 
-GOALS = [*_native_api(), *_background_work(), *_large_data(), *_footprint(), *_redis(), *_emulated(), *_etcd_api()]
+GOALS = [
+    *_native_api(),
+    *_background_work(),
+    *_large_data(),
+    *_many_keys(),
+    *_footprint(),
+    *_redis(),
+    *_emulated(),
+    *_etcd_api(),
+]
 
 
 def judge(goal: Goal, runs: Runs) -> Verdict:
@@ -261,7 +286,8 @@ def goal_table(runs: Runs, only_measured: bool = False) -> str:
 
     The terminal gets all measured goals. The page counts all goals, and lists those that are not met.
     """
-    verdicts = [(goal, judge(goal, runs)) for goal in GOALS]
+    omitted = OPTIONAL - runs.keys()
+    verdicts = [(goal, judge(goal, runs)) for goal in GOALS if goal.source.benchmark not in omitted]
     verdicts = [(goal, verdict) for goal, verdict in verdicts if verdict.is_met is not None or not only_measured]
     if not verdicts:
         return ""

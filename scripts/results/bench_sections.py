@@ -6,7 +6,7 @@ Not here: rendering a table (bench_tables), the text around a block (docs/result
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from bench_derived import THREE_NODES
+from bench_derived import THREE_NODES, WHOLE_RUN
 from bench_results import BASELINE, FAILED, KV, REQUESTS, Run
 from bench_tables import Table, caption, exact, render
 from markdown import paragraph
@@ -97,6 +97,24 @@ LIMITS = {
     "echo-unary-256": "tonic, unary echo of 128 B, 256 at a time over three connections",
     "echo-stream": "tonic, echo over one stream, 256 messages of 128 B in flight",
 }
+MANY_KEYS = {
+    REQUESTS: "operations",
+    "disk reads": "disk reads each",
+    "queue": "a queue's poll after the finished jobs / at first",
+    "expiry": "expiring a few keys after a split / without the split",
+    "idle Redis": "a Redis database with one `SET` a second / without requests",
+    "FLUSHDB": "`FLUSHDB ASYNC`",
+}
+YCSB_SYSTEMS = {**MANY_KEYS, KV: "kv through gRPC", "kv redis": "kv's Redis port"}
+MANY_KEYS_INTRODUCTION = """## Many small keys
+
+Each server is a single process, and syncs each write. The disk is
+[emulated](../internals/benchmarking.md#many-keys): a read takes a fixed time, and any number of reads may overlap. The
+rates of the first table are for uniformly random keys. The costs of the second table have no delayed reads."""
+HUNDRED_MILLION_INTRODUCTION = """## Many keys on three nodes
+
+One cluster is loaded and backed up, and loses a node twice: to `kill -9`, and with its data. Then every key is
+verified. [The phases](../internals/benchmarking.md#hundred-million) define the figures."""
 TRAFFIC = ["appends", "scan responses", "replication", "snapshot"]
 WRITE_COSTS = ["CPU per replica", "write amplification", "stored / values", "peak memory"]
 
@@ -112,6 +130,8 @@ class Section:
     passed: str = ""
     # Replaces `tables` on the page, which has only the comparisons and the figures that the manual cites.
     page: Sequence[Table] = ()
+    # The heading and text above the results. A block that has one is empty until its benchmark has been published.
+    introduction: str = ""
 
 
 def abridged(
@@ -174,6 +194,10 @@ MIXED_LOAD = Table(
     systems=["get", "put", "scan"],
     load_header="mixed load during",
     system_header="request",
+)
+PASSED = (
+    "**Passed:** no request failed, every key had its expected value, all replicas were equal, and memory stayed "
+    "within the budget."
 )
 
 SECTIONS = {
@@ -392,9 +416,55 @@ SECTIONS = {
     "large": Section(
         [PHASES, MIXED_LOAD, Table(["stopping a node", "starting a node and catching up"])],
         ["Three nodes with a memory budget of {budget_mib} MiB each hold {data_mib} MiB of values in {keys} keys."],
-        "**Passed:** no request failed, every key had its expected value, all replicas were equal, and memory stayed "
-        "within the budget.",
+        PASSED,
         page=[PHASES, replace(MIXED_LOAD, columns=["max", "failed"])],
+    ),
+    "many-keys": Section(
+        [
+            Table(
+                [REQUESTS],
+                ["p50", "p99", "CPU", "disk reads"],
+                systems=(),
+                baseline="get",
+                loads="slow disk",
+                titles=MANY_KEYS,
+                system_header="operation",
+            ),
+            Table(baseline=BASELINE, loads="queue|expiry|idle Redis|FLUSHDB", titles=MANY_KEYS, load_header="work"),
+            Table(
+                [REQUESTS],
+                ["p99", "CPU", "disk reads"],
+                systems=(),
+                baseline="kvrocks",
+                loads="YCSB",
+                titles=YCSB_SYSTEMS,
+            ),
+            Table(["peak memory"], systems=(), loads=WHOLE_RUN, titles={**YCSB_SYSTEMS, WHOLE_RUN: "YCSB"}),
+        ],
+        [
+            "Each server has {budget_mib} MiB of memory for {keys} keys with values of {value_bytes} B.",
+            "There are {callers} callers, and a disk read takes {delay_us} µs.",
+            "The queue has finished {jobs} jobs, and {expired_keys} keys expire.",
+            "Figures without a range were measured once.",
+        ],
+        introduction=MANY_KEYS_INTRODUCTION,
+    ),
+    "hundred-million": Section(
+        [
+            replace(PHASES, columns=["keys", "CPU", "peak memory", "stored", "shards"]),
+            replace(
+                MIXED_LOAD,
+                columns=["p50", "max", "rate", "failed"],
+                systems=["get", "put", "put with a TTL", "put of a key that expires", "scan"],
+            ),
+        ],
+        [
+            "Three nodes with a memory budget of {budget_mib} MiB each hold {keys} keys with values of "
+            "{value_bytes} B.",
+            "The mixed load has {rate} requests per second, and {callers} callers at saturation.",
+        ],
+        PASSED,
+        introduction=HUNDRED_MILLION_INTRODUCTION,
     ),
     "etcd-requests": beside(BASELINE, ["throughput", "p99"], ["{clients} clients use {objects} objects of 2 KiB."]),
     "etcd-list": beside(
@@ -446,6 +516,9 @@ SECTIONS = {
     ),
 }
 
+# The benchmarks that the manual omits, with their goals, until they have been published.
+OPTIONAL = {name for name, wording in SECTIONS.items() if wording.introduction}
+
 # The benchmarks that have no block on the page. Their results are only printed, and judged by the goals.
 UNPUBLISHED = {
     "rejoin": Section(
@@ -494,4 +567,4 @@ def section(run: Run, names_build: bool, *, for_page: bool = False) -> str:
     description = paragraph(" ".join(filter(None, sentences)))
     tables = wording.page if for_page and wording.page else wording.tables
     parts = [description, *(render(run, table) for table in tables), caption(run, names_build)]
-    return "\n\n".join(filter(None, parts))
+    return "\n\n".join(filter(None, [wording.introduction if for_page else "", *parts]))

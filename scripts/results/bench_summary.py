@@ -121,7 +121,7 @@ def headline(runs: Runs) -> str | None:
         "pipelining:** kv's library packs the requests of many callers into one message."
     )
     parts = [table(["", "kv", "baseline", "its figure", "kv is"], lines, right={1, 3, 4}), paragraph(conditions)]
-    notes = [pipelining, _largest_size(runs)]
+    notes = [pipelining, _largest_size(runs), _most_keys(runs)]
     return "\n\n".join([*parts, paragraph(" ".join(filter(None, notes)))])
 
 
@@ -137,6 +137,16 @@ def limits(runs: Runs) -> str:
         if row and baseline:
             items.append("- " + sentence.format(*(quantity(row, median(each), 2) for each in (row.rounds, baseline))))
     return "\n".join(items)
+
+
+def _most_keys(runs: Runs) -> str:
+    if "hundred-million" not in runs:
+        return ""
+    run, link = runs["hundred-million"], f"{RESULTS}#many-keys-on-three-nodes"
+    keys, budget = exact(run.parameters["keys"]), size(run.parameters["budget_mib"])
+    if run.failures:
+        return f"A run with [{keys} keys]({link}) **failed** its checks."
+    return f"Three nodes with a memory budget of {budget} each have served and verified [{keys} keys]({link})."
 
 
 def _largest_size(runs: Runs) -> str:

@@ -39,6 +39,7 @@ KIND_TITLES = {
     "power-cut": "power cuts",
     "pressure": "bulk operations under pressure",
     "bulk-load": "bulk loads",
+    "hundred-million": "many keys on three nodes",
     "leaks": "leak check",
 }
 

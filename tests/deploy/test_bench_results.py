@@ -19,7 +19,7 @@ import bench_models
 from bench_derived import MEAN, MEAN_LOADS, WHOLE_RUN, with_derived_rows
 from bench_goals import GOALS, Goal, Verdict, goal_table, judge, versus
 from bench_results import Conditions, Machine, Row, Run, Runs, Source
-from bench_sections import SECTIONS, UNPUBLISHED, section
+from bench_sections import OPTIONAL, SECTIONS, UNPUBLISHED, section
 from bench_summary import HEADLINE, LIMITS, build, headline, limits
 from bench_tables import Table, caption, number, render, verdict
 from markdown import replace_block, significant
@@ -110,7 +110,8 @@ class Pages(unittest.TestCase):
 
     def test_without_results_every_block_says_so(self) -> None:
         pages = bench.files({}, lambda path: (DOCS / path).read_text())
-        self.assertEqual(pages["results/benchmarks.md"].count("-->\nNot measured.\n"), len(SECTIONS) + 4)
+        expected = len(SECTIONS.keys() - OPTIONAL) + 4
+        self.assertEqual(pages["results/benchmarks.md"].count("-->\nNot measured.\n"), expected)
 
     def test_the_chart_has_a_bar_for_each_system_of_each_load(self) -> None:
         svg = bench_charts.throughput(Run("etcd", [row("kv", 90_000), row("etcd", 10_000)]))
@@ -293,7 +294,8 @@ class Goals(unittest.TestCase):
 
     def test_the_goals_are_counted_above_their_table(self) -> None:
         runs = {"memory": Run("memory", [row("kv", 40, load="no data", measure="memory")])}
-        self.assertIn(f"1 are met, 0 are missed, and {len(GOALS) - 1} are not measured", goal_table(runs))
+        counted = sum(goal.source.benchmark not in OPTIONAL for goal in GOALS)
+        self.assertIn(f"1 are met, 0 are missed, and {counted - 1} are not measured", goal_table(runs))
         self.assertEqual(goal_table(runs, only_measured=True).count("\n| "), 2)
         self.assertNotIn("| met |", goal_table(runs))
 
@@ -366,6 +368,44 @@ class ScaleOut(unittest.TestCase):
         svg = files["images/scale-out.svg"]
         self.assertEqual(svg.count('<rect class="largest"'), len(self.GAINS) + 2, "one is the legend")
         self.assertIn(">1.5 x<", svg)
+
+
+class ManyKeys(unittest.TestCase):
+    """The benchmarks that the manual omits until they have been published."""
+
+    def pages(self, *runs: Run) -> dict[str, str]:
+        others = {name: run for name, run in saved().items() if name not in OPTIONAL}
+        added = {run.benchmark: with_derived_rows(run) for run in runs}
+        return bench.files(others | added, lambda path: (DOCS / path).read_text())
+
+    def test_the_manual_has_no_heading_or_goal_of_an_unpublished_run(self) -> None:
+        pages = self.pages()
+        for name in OPTIONAL:
+            self.assertIn(f"-->\n\n<!-- /{name} -->", pages["results/benchmarks.md"])
+        self.assertNotIn("slow disk: delete", pages["internals/benchmarking.md"])
+        self.assertNotIn("#many-keys-on-three-nodes", pages["../README.md"])
+
+    def test_each_operation_and_cost_stands_beside_its_baseline(self) -> None:
+        rates = {"slow disk": {"get": 20_000, "delete": 2000}, "YCSB A": {"kv": 9000, "kvrocks": 6000}}
+        rows = [row(name, rate, load=load, measure="requests") for load in rates for name, rate in rates[load].items()]
+        rows += [Row("queue", "CPU", "µs", name, [cost]) for name, cost in {"baseline": 50, "kv": 75}.items()]
+        pages = self.pages(Run("many-keys", rows))
+        for part in [
+            "\n## Many small keys\n",
+            "| slow disk | delete | 2,000 | 0.10 |",
+            "at first | CPU, µs | 75 | 50 | 1.5 |",
+            "| YCSB A | kv through gRPC | 9,000 | 1.5 |",
+        ]:
+            self.assertIn(part, pages["results/benchmarks.md"])
+        self.assertRegex(pages["internals/benchmarking.md"], r"slow disk: delete / get .* \*\*missed")
+
+    def test_the_readme_states_the_number_of_keys_and_any_failure(self) -> None:
+        run = Run("hundred-million", parameters={"keys": 1e8, "budget_mib": 1024})
+        pages = self.pages(run)
+        self.assertRegex(pages["../README.md"], r"verified\s\[100,000,000\skeys\]\(\S+#many-keys-on-three-nodes\)")
+        self.assertIn("\n## Many keys on three nodes\n", pages["results/benchmarks.md"])
+        failed = self.pages(replace(run, failures=["backup: no space"]))
+        self.assertRegex(failed["../README.md"], r"100,000,000\skeys\]\S+\s\*\*failed")
 
 
 class Models(unittest.TestCase):

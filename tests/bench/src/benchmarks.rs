@@ -12,14 +12,14 @@ use crate::awake::Awake;
 use crate::cli::Arguments;
 use crate::etcd::{Etcd, Spread};
 use crate::machine::Machine;
-use crate::measurements::bulk::{large, large_data, on_disk};
+use crate::measurements::bulk::{hundred_million, large, large_data, on_disk};
 use crate::measurements::etcd_api::setup::Setup;
 use crate::measurements::redis::servers::{Peers, Program};
 use crate::measurements::watched::Extent;
 use crate::measurements::{
     backups, capacity, compression, connections, contention, emulated, etcd_api, expiring, failover, footprint, growth,
-    limits, memory_node, overload, payments, redis, rejoin, scaling, security, splitting, transactions, versus,
-    watched,
+    limits, many_keys, memory_node, overload, payments, redis, rejoin, scaling, security, splitting, transactions,
+    versus, watched,
 };
 use crate::results::Run;
 use crate::rounds::Rounds;
@@ -78,7 +78,7 @@ const fn row(
 /// default `flush_interval`. The writes of `on-disk` and `dev` fill a memtable within a shorter round. The rounds on
 /// emulated machines are in emulated seconds.
 #[rustfmt::skip]
-pub(crate) const BENCHMARKS: [Benchmark; 38] = [
+pub(crate) const BENCHMARKS: [Benchmark; 40] = [
     row("etcd", Standard, 1150, Some((3, 31.0)), "puts, gets, a mix and batches on kv and on etcd"),
     row("shards", Standard, 380, Some((3, 10.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
     row("security", Standard, 390, Some((3, 10.0)), "insecure, secure and encrypted clusters"),
@@ -110,6 +110,8 @@ pub(crate) const BENCHMARKS: [Benchmark; 38] = [
     row("dev", Standalone, 150, Some((3, 20.0)), "kv-node --dev: the time to its first writes, and its memory"),
     row("compression", Standalone, 480, UNTIMED, "compression on the wire: bytes and CPU time in each mode"),
     row("large", Standalone, 1600, None, "10 GiB: splits, backup, node replacement and restarts under load"),
+    row("many-keys", Standalone, 630, Some((3, 4.0)), "two million keys on a slow disk: YCSB beside Kvrocks, and more"),
+    row("hundred-million", Standalone, 3600, None, "100 million keys: load, TTLs, backup, crash and node replacement"),
     row("etcd-requests", Standalone, 260, Some((3, 31.0)), "etcd API: Kubernetes' updates, and gets, beside etcd"),
     row("etcd-list", Standalone, 480, UNTIMED, "etcd API: 200,000 objects listed in pages, beside etcd"),
     row("etcd-events", Standalone, 160, Some((3, 10.0)), "etcd API: from put to event with 1,000 watches, beside etcd"),
@@ -223,6 +225,14 @@ impl Benchmark {
             large::NAME => {
                 let gib = Size { full: arguments.gib, smoke: large::GIB_MIN }.get();
                 large::measure(lines, gib).await?
+            }
+            many_keys::NAME => {
+                let keys = Size { full: arguments.keys.unwrap_or(many_keys::DEFAULT_KEYS), smoke: 5000 }.get();
+                many_keys::measure(lines, keys, rounds, Program::find(&arguments.kvrocks, "--kvrocks").await?).await?
+            }
+            hundred_million::NAME => {
+                let full = arguments.keys.unwrap_or(hundred_million::DEFAULT_KEYS);
+                hundred_million::measure(lines, Size { full, smoke: hundred_million::KEYS_MIN }.get()).await?
             }
             name if emulated::includes(name) => emulated::measure(name, lines, rounds).await?,
             name if etcd_api::includes(name) => {

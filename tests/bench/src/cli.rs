@@ -8,15 +8,17 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use crate::etcd::Spread;
-use crate::measurements::bulk::large;
 use crate::measurements::bulk::large_data::{self, Selectable, Values};
-use crate::measurements::{emulated, etcd_api, failover};
+use crate::measurements::bulk::{hundred_million, large};
+use crate::measurements::{emulated, etcd_api, failover, many_keys};
 use crate::ours::Guard;
 use crate::rounds::Rounds;
 use crate::smoke::Size;
 
 /// The upper bound of `--gib`, like that of the sizes in MiB.
 const GIB_MAX: f64 = 1024.0;
+/// The scattered order of a load permutes only so many keys.
+const KEYS_MAX: u64 = 2_000_000_000;
 const WARM_UP_MAX: Duration = Duration::from_secs(1);
 
 /// Command-line arguments.
@@ -82,6 +84,10 @@ pub(crate) struct Arguments {
     /// Data size of the large benchmark in GiB; the disk needs four times that. Below 1, such as 0.04, is a short trial
     #[arg(long, default_value_t = large::DEFAULT_GIB)]
     pub(crate) gib: f64,
+    /// Number of keys in many-keys and hundred-million. Below 2000000 and 10000000 is a short trial
+    /// [default: 2000000 and 100000000]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(hundred_million::KEYS_MIN..=KEYS_MAX))]
+    pub(crate) keys: Option<u64>,
     /// Memory budget of a node in the on-disk benchmark in MiB; the data is ten times as large
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(128..=1_048_576))]
     pub(crate) budget_mib: u64,
@@ -104,7 +110,7 @@ pub(crate) struct Arguments {
     /// Test the benchmarks at minimal size, and publish into a copy of the pages in DIR/smoke
     #[arg(long, value_name = "DIR", conflicts_with_all = ["publish", "against", "encrypt_at_rest"])]
     pub(crate) smoke: Option<PathBuf>,
-    /// The time limit when publishing; 0 publishes saved attempts without measuring [default: 150, or 300 with --all,
+    /// The time limit when publishing; 0 publishes saved attempts without measuring [default: 150, or 370 with --all,
     /// plus the duration of etcd-hour]
     #[arg(long)]
     pub(crate) minutes: Option<u32>,
@@ -172,6 +178,14 @@ impl Arguments {
             "a trial cannot be published: pass a --gib of at least {}",
             large::MEASURED_GIB_MIN
         );
+        for (name, least) in
+            [(many_keys::NAME, many_keys::DEFAULT_KEYS), (hundred_million::NAME, hundred_million::MEASURED_KEYS_MIN)]
+        {
+            let is_trial = (self.all || self.names(name)) && self.keys.is_some_and(|keys| keys < least);
+            ensure!(!is_published || !is_trial, "a trial of {name} cannot be published: pass --keys {least} or more");
+            let is_compared = self.against.is_some() || self.encrypt_at_rest;
+            ensure!(!self.names(name) || !is_compared, "{name} compares no builds: run it once with each KV_BINARIES");
+        }
         ensure!(
             self.larger_mib.is_none() || self.values != Some(Values::Small),
             "--larger-mib loads large values: leave out --values small"
@@ -196,6 +210,7 @@ impl Arguments {
     pub(crate) fn has_default_sizes(&self) -> bool {
         let has_default_data = self.data_mib.is_none()
             && self.larger_mib.is_none()
+            && self.keys.is_none()
             && self.gib <= large::DEFAULT_GIB
             && !self.names_etcd_api();
         self.rounds.is_none() && self.seconds.is_none() && self.against.is_none() && has_default_data
@@ -208,6 +223,8 @@ impl Arguments {
             "redis" => format!("{} {}", self.redis, self.kvrocks),
             "on-disk" => self.budget_mib.to_string(),
             large::NAME => self.gib.to_string(),
+            many_keys::NAME => format!("{:?} {}", self.keys, self.kvrocks),
+            hundred_million::NAME => format!("{:?}", self.keys),
             large_data::NAME => format!("{:?}", (self.data_mib, self.larger_mib, &self.against, &self.kvrocks)),
             name if etcd_api::includes(name) => format!("{} {:?}", self.etcd, self.etcd_api),
             _ => String::new(),
@@ -233,7 +250,7 @@ impl Arguments {
     }
 
     pub(crate) fn time_limit(&self) -> Duration {
-        let mut default = if self.all { 300 } else { 150 };
+        let mut default = if self.all { 370 } else { 150 };
         if self.all || self.names(etcd_api::HOUR) {
             default += self.etcd_api.churn_seconds().div_ceil(60).max(60);
         }
@@ -264,6 +281,21 @@ mod tests {
         check("--only scale-out,redis-shards --publish docs").unwrap();
         assert!(check("--only scale-out --against old").unwrap_err().to_string().contains("--emulate"));
         assert!(check("--only redis-shards --encrypt-at-rest").is_err());
+    }
+
+    #[test]
+    fn a_trial_with_few_keys_is_not_published() {
+        check("--only many-keys,hundred-million --keys 1000000").unwrap();
+        check("--only many-keys --keys 2000000 --publish docs").unwrap();
+        for (line, advice) in [
+            ("--only many-keys --keys 1000000 --publish docs", "--keys 2000000"),
+            ("--all --keys 2000000 --publish docs", "--keys 10000000"),
+            ("--only hundred-million --keys 1000", "200000"),
+            ("--only many-keys --against old", "KV_BINARIES"),
+        ] {
+            let error = check(line).unwrap_err().to_string();
+            assert!(error.contains(advice), "{line}: {error}");
+        }
     }
 
     #[test]

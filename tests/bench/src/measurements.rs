@@ -3,6 +3,7 @@
 pub(crate) mod overload;
 pub(crate) mod growth;
 pub(crate) mod emulated;
+pub(crate) mod many_keys;
 pub(crate) mod bulk;
 pub(crate) mod etcd_api;
 pub(crate) mod capacity;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use kv_client::connection::Credentials;
 use kv_client::latest::access::{
     CreateKeyRequest, NamedGrant, SaveRoleRequest, SaveTenantRequest, SaveUserRequest, Verb,
@@ -41,6 +41,15 @@ pub(crate) struct KvCluster {
     pub(crate) cluster: Cluster,
     guard: Guard,
     credentials: Credentials,
+}
+
+/// Returns the lines of a node's configuration file. Fails if the user's `lines` repeat one of the benchmark's `own`.
+pub(crate) fn with_own_lines(lines: &[String], own: &[String]) -> Result<Vec<String>> {
+    for name in own.iter().filter_map(|line| line.split(' ').next()) {
+        let is_set = lines.iter().any(|line| line.trim_start().starts_with(name));
+        ensure!(!is_set, "this benchmark sets {name} itself: leave it out of --set");
+    }
+    Ok([lines, own].concat())
 }
 
 impl KvCluster {

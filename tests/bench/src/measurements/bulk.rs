@@ -13,6 +13,7 @@
 //!
 //! Not here: a large store behind the etcd API (`etcd_api`).
 
+pub(crate) mod hundred_million;
 pub(crate) mod large;
 pub(crate) mod large_data;
 pub(crate) mod on_disk;

@@ -202,7 +202,8 @@ async fn load_kvrocks(program: &Program, model: &Model, settling: Settling, rows
     let used = Counters::read(server.pids())?.since(&before);
     let peak_mib = server.pids().into_iter().find_map(high_water_mib).context("Kvrocks has exited")?;
     server.stop().await?;
-    let reading = Reading { duration, handled_mib: model.mib(), used, peak_mib, stored: None };
+    let reading =
+        Reading { duration, handled_mib: model.mib(), keys: model.total_keys(), used, peak_mib, stored: None };
     reading.record(&[Rate, CpuPerReplica, WriteAmplification, PeakMemory], rows)
 }
 

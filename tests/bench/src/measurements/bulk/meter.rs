@@ -33,6 +33,8 @@ pub(super) struct Reading {
     pub(super) duration: Duration,
     /// The size of the values that the phase handled, before compression and replication.
     pub(super) handled_mib: f64,
+    /// The keys of all keyspaces.
+    pub(super) keys: u64,
     /// Absent if a server was restarted.
     pub(super) used: Option<Counters>,
     pub(super) peak_mib: f64,
@@ -83,6 +85,7 @@ impl Reading {
             let (name, unit, figure) = match measure {
                 Measure::Time => ("time", "s", Some(seconds)),
                 Measure::Rate => ("rate", "MiB/s", Some(mib / seconds)),
+                Measure::KeyRate => ("keys", "/s", Some(self.keys as f64 / seconds)),
                 Measure::Cpu => ("CPU", "s", used.map(|used| used.cpu_seconds * used.pids.len() as f64)),
                 Measure::CpuPerReplica => ("CPU per replica", "ms/MiB", used.map(|used| 1e3 * used.cpu_seconds / mib)),
                 Measure::WriteAmplification => ("write amplification", "", used.map(|used| used.written_mib / mib)),

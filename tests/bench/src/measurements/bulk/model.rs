@@ -20,10 +20,14 @@ use crate::storage::MEBIBYTE;
 /// A batch has the fewest whole groups of keys that reach this size.
 const BATCH_BYTES: u64 = 256 << 10;
 const SAMPLES: u64 = 1000;
+/// The size of a value of [`Content::Tiny`].
+pub(super) const TINY_BYTES: usize = 100;
 
 /// The values of a data set.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Content {
+    /// [`TINY_BYTES`] of compressible text.
+    Tiny,
     /// 1 KiB of compressible text.
     Small,
     /// 4 KiB of base64.
@@ -39,6 +43,7 @@ impl Content {
     fn pools(self) -> Vec<DataSet> {
         let base64 = |bytes| DataSet::random_bytes(0).with_value_bytes(bytes);
         match self {
+            Self::Tiny => vec![DataSet::text_bytes(0).with_value_bytes(TINY_BYTES)],
             Self::Small => vec![DataSet::text_bytes(0)],
             Self::Medium => vec![base64(4 << 10)],
             Self::Large => vec![base64(32 << 10)],
@@ -356,6 +361,13 @@ mod tests {
             assert_eq!((64 * batches.len(), BTreeMap::from_iter(batches.concat()).len()), (keys, keys));
             model.overwrite_half();
         }
+    }
+
+    #[test]
+    fn a_batch_of_tiny_values_is_within_the_limit_of_operations() {
+        let model = Model::new(&Space::ALL, Content::Tiny, 20_000 * TINY_BYTES as u64);
+        assert_eq!(model.total_keys(), 20_000);
+        assert!(model.batches().all(|batch| batch.count() <= kv_proto::limits::BATCH_OPERATIONS_MAX));
     }
 
     #[test]

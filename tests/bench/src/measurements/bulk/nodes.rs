@@ -33,6 +33,7 @@ use super::memory::Memory;
 use super::meter::StoredData;
 use super::model::{Model, Space};
 use crate::measurements::footprint::{leaders, pids};
+use crate::ours::with_own_lines;
 use crate::results::Recorder;
 use crate::storage::{BACKGROUND_TIMEOUT, QUIET_INTERVAL, compactions_finished, remove_cluster, stored_mib};
 
@@ -42,6 +43,8 @@ const LOST_NODE: usize = 3;
 const NEW_NODE_ID: u64 = 4;
 /// Leads after the replacement, so that later phases do not read the files that the replacement made.
 const SURVIVING_NODE_ID: u64 = 1;
+/// The node that is killed, and returns with its data.
+const CRASHING_NODE: usize = 2;
 const SAMPLES_IN_FLIGHT: usize = 8;
 /// The batches in flight to each keyspace.
 const BATCHES_IN_FLIGHT: usize = 8;
@@ -57,6 +60,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RESTART_PAUSE: Duration = Duration::from_secs(2);
 /// Longer than a replica tries to send its checksum to the leader.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
+const KEYS_EXPIRED: &str = "kv_keys_expired_total";
 const CHECKSUMS_COMPUTED: &str = "kv_replica_checks_total";
 const CHECKS_EQUAL: &str = "kv_replica_checks_equal_total";
 const CHECKS_DIFFERING: &str = "kv_replica_checks_differing_total";
@@ -102,12 +106,8 @@ impl Build {
         for program in [kvctl.with_file_name("kv-node"), kvctl.clone()] {
             ensure!(program.is_file(), "{} is missing: this benchmark needs kv-node and kvctl", program.display());
         }
-        for name in own.iter().filter_map(|line| line.split(' ').next()) {
-            let is_set = lines.iter().any(|line| line.trim_start().starts_with(name));
-            ensure!(!is_set, "this benchmark sets {name} itself: leave it out of --set");
-        }
-        let settings =
-            Settings { lines: [lines, own].concat(), binaries: directory.map(PathBuf::from), ..Settings::default() };
+        let lines = with_own_lines(lines, own)?;
+        let settings = Settings { lines, binaries: directory.map(PathBuf::from), ..Settings::default() };
         Ok(Self { settings: settings.nodes(NODES).shards(1), kvctl })
     }
 }
@@ -296,6 +296,35 @@ impl Nodes {
         Ok(duration)
     }
 
+    /// Kills a node, and starts it again after `downtime`. Returns the time from its start until it has caught up.
+    pub(super) async fn crash(&mut self, downtime: Duration) -> Result<Duration> {
+        self.memory.expect_exit(CRASHING_NODE);
+        self.cluster.node_mut(CRASHING_NODE).kill().await?;
+        sleep(downtime).await;
+        let started = Instant::now();
+        self.start_again(CRASHING_NODE).await?;
+        Ok(started.elapsed())
+    }
+
+    /// Starts a node that has stopped, and waits until it has caught up.
+    async fn start_again(&mut self, number: usize) -> Result<()> {
+        self.cluster.node_mut(number).start().await?;
+        self.memory.track(self.cluster.node(number));
+        self.cluster.ready().await?;
+        self.caught_up().await
+    }
+
+    /// Waits until the nodes have removed this many expired keys since their start.
+    pub(super) async fn expired(&self, keys: u64) -> Result<()> {
+        wait::until(&format!("{keys} expired keys to be removed"), WAIT_TIMEOUT, || async {
+            sleep(POLL_INTERVAL).await;
+            let removed = self.cluster.counter_total(KEYS_EXPIRED).await?;
+            ensure!(removed >= keys, "{removed} are");
+            Ok(())
+        })
+        .await
+    }
+
     /// Restarts one node after the other. Each node adds a round to the rows.
     pub(super) async fn restart_all(&mut self, mut rows: Recorder<'_>) -> Result<()> {
         for number in 1..=NODES {
@@ -304,10 +333,7 @@ impl Nodes {
             let status = self.cluster.node_mut(number).stop().await?;
             ensure!(status.success(), "node {number} stopped with {status}");
             let stopped = Instant::now();
-            self.cluster.node_mut(number).start().await?;
-            self.memory.track(self.cluster.node(number));
-            self.cluster.ready().await?;
-            self.caught_up().await?;
+            self.start_again(number).await?;
             rows.add("stopping a node", "s", (stopped - began).as_secs_f64());
             rows.add("starting a node and catching up", "s", stopped.elapsed().as_secs_f64());
             sleep(RESTART_PAUSE).await;

@@ -2,7 +2,7 @@
 //!
 //! Invariants: a failed request of the mixed load, or memory above the limit, fails the run but does not end it.
 //!
-//! Not here: the lists (large, `large_data`, `on_disk`), the work of a phase (nodes, requests).
+//! Not here: the lists (`hundred_million`, large, `large_data`, `on_disk`), the work of a phase (nodes, requests).
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -36,6 +36,8 @@ pub(super) struct Scenario<'a> {
     pub(super) settling: Settling,
     /// The requests per second of [`Background::MixedLoad`], if a step has it.
     pub(super) mixed_rate: Option<u32>,
+    /// Whether some puts of the mixed load have a TTL.
+    pub(super) has_ttls: bool,
     /// A node that uses more fails the run.
     pub(super) memory_limit_mib: Option<f64>,
     /// A phase counts as hanging after this time.
@@ -68,6 +70,7 @@ impl<'a> Scenario<'a> {
             prefix: "",
             settling: Settling { flush_interval: Duration::ZERO, quiet_interval: QUIET_INTERVAL },
             mixed_rate: None,
+            has_ttls: false,
             memory_limit_mib: None,
             phase_timeout: default_timeout(model),
         }
@@ -107,7 +110,7 @@ impl<'a> Scenario<'a> {
 
     async fn connect_mixed_load(&self, nodes: &Nodes) -> Result<Option<MixedLoad<'a>>> {
         let Some(rate) = self.mixed_rate else { return Ok(None) };
-        MixedLoad::connect(nodes.endpoints(), self.model, rate).await.map(Some)
+        MixedLoad::connect(nodes.endpoints(), self.model, rate, self.has_ttls).await.map(Some)
     }
 
     /// Runs a step under its background load. Returns whether its phase completed, and its rows and failures.
@@ -123,7 +126,7 @@ impl<'a> Scenario<'a> {
         }
         let work = async {
             tokio::select! {
-                done = bounded(limit, self.measure(step, &load, state)) => done,
+                done = bounded(limit, self.measure(step, &load, state, mixed)) => done,
                 exited = memory.watch() => Err(exited),
                 never = print_progress(step, self.model, &memory, &directories) => match never {},
             }
@@ -141,13 +144,19 @@ impl<'a> Scenario<'a> {
     }
 
     /// Returns the rows of a phase. The verification is not part of its costs.
-    async fn measure(&self, step: &Step, load: &str, state: &mut State) -> Result<Results> {
+    async fn measure(
+        &self,
+        step: &Step,
+        load: &str,
+        state: &mut State,
+        mixed: Option<&MixedLoad<'_>>,
+    ) -> Result<Results> {
         if step.background == Background::ColdStart {
             evict(state.nodes.directories()).await?;
         }
         let mut results = Results::default();
         let before = Counters::read(state.nodes.pids())?;
-        let duration = self.work(step.phase, load, state, &mut results).await?;
+        let duration = self.work(step.phase, load, state, mixed, &mut results).await?;
         let nodes = &state.nodes;
         if step.settles {
             self.settling.wait(&nodes.pids()).await?;
@@ -156,6 +165,7 @@ impl<'a> Scenario<'a> {
         let reading = Reading {
             duration,
             handled_mib: self.model.mib() * if matches!(step.phase, Phase::Overwrite) { 0.5 } else { 1.0 },
+            keys: self.model.total_keys(),
             used: Counters::read(nodes.pids())?.since(&before),
             peak_mib: most(&nodes.memory().peaks()),
             stored: Some(nodes.stored(self.model).await?),
@@ -170,7 +180,14 @@ impl<'a> Scenario<'a> {
     }
 
     /// Does the work of a phase, and returns its duration. Adds the rows that only this phase has.
-    async fn work(&self, phase: Phase, load: &str, state: &mut State, results: &mut Results) -> Result<Duration> {
+    async fn work(
+        &self,
+        phase: Phase,
+        load: &str,
+        state: &mut State,
+        mixed: Option<&MixedLoad<'_>>,
+        results: &mut Results,
+    ) -> Result<Duration> {
         let State { nodes, backup } = state;
         let Self { model, system, .. } = *self;
         let began = Instant::now();
@@ -180,6 +197,11 @@ impl<'a> Scenario<'a> {
             Phase::Pause(duration) => sleep(duration).await,
             Phase::Get(duration) => requests::get_costs(nodes, model, duration, results.of(load, system)).await?,
             Phase::Requests(rounds) => results.merge(requests::throughput(nodes, model, rounds, system).await?),
+            Phase::Saturate(duration) => {
+                let mixed = mixed.context("the scenario has no mixed load")?;
+                results.merge(mixed.saturate(load, duration).await);
+                nodes.expired(mixed.brief_keys()).await?;
+            }
             Phase::Overwrite => {
                 model.overwrite_half();
                 nodes.write(model).await?;
@@ -189,6 +211,7 @@ impl<'a> Scenario<'a> {
             Phase::Restore => nodes.restore(model, backup.as_ref().context("there is no backup")?).await?,
             Phase::Replace => return nodes.replace().await,
             Phase::Restart => nodes.restart_all(results.of(load, system)).await?,
+            Phase::Crash(downtime) => return nodes.crash(downtime).await,
             Phase::Delete => nodes.delete(model).await?,
             Phase::FirstKey => nodes.first_key(model).await?,
             Phase::VerifyKeys => nodes.verify_keys(model).await?,

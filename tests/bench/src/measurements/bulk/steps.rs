@@ -18,12 +18,16 @@ pub(super) enum Phase {
     Get(Duration),
     /// Rounds of gets, scans and puts. The model does not know the values of these puts.
     Requests(Rounds),
+    /// The checked requests of the mixed load and keys that soon expire, as fast as the nodes respond, for this long.
+    Saturate(Duration),
     Overwrite,
     Backup,
     VerifyBackup,
     Restore,
     Replace,
     Restart,
+    /// Kills a node, and starts it again after this time.
+    Crash(Duration),
     Delete,
     FirstKey,
     VerifyKeys,
@@ -48,6 +52,8 @@ pub(super) enum Measure {
     Time,
     /// The values that the phase handled, per second.
     Rate,
+    /// The keys of all keyspaces, per second.
+    KeyRate,
     /// The CPU time of all servers.
     Cpu,
     /// The CPU time of the mean server per MiB of values.
@@ -89,12 +95,14 @@ impl Phase {
             Self::Pause(_) => "no other work",
             Self::Get(_) => "get",
             Self::Requests(_) => "requests",
+            Self::Saturate(_) => "saturation from disk",
             Self::Overwrite => "overwrite",
             Self::Backup => "backup",
             Self::VerifyBackup => "verifying the backup",
             Self::Restore => "restore",
             Self::Replace => "replacing a node",
             Self::Restart => "rolling restart",
+            Self::Crash(_) => "a killed node",
             Self::Delete => "deleting 90 % of the keys",
             Self::FirstKey => "the first key after that",
             Self::VerifyKeys => "verifying every key",
@@ -107,10 +115,12 @@ impl Phase {
         match self {
             Self::Load
             | Self::Requests(_)
+            | Self::Saturate(_)
             | Self::Overwrite
             | Self::Restore
             | Self::Replace
             | Self::Restart
+            | Self::Crash(_)
             | Self::Delete => true,
             Self::Settle
             | Self::Pause(_)

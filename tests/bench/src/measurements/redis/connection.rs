@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::shapes::VALUE_BYTES;
 
 /// Without a timeout, `WAIT 2 0` would wait forever for a dead replica.
-pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Holds the replies to a pipeline, so that one read takes them, and tokio sees that no second one is needed.
 const READ_BYTES: usize = 4096;
 
@@ -52,6 +52,13 @@ impl Connection {
 
     /// Sends one command and returns its reply. Fails on an error reply.
     pub(crate) async fn ask(&mut self, words: &[&str]) -> Result<Reply> {
+        let bytes: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
+        self.call(&bytes, REPLY_TIMEOUT).await
+    }
+
+    /// Like [`Connection::ask`], with binary arguments and its own timeout.
+    pub(crate) async fn call(&mut self, words: &[&[u8]], limit: Duration) -> Result<Reply> {
+        let name = || words.first().copied().unwrap_or_default().escape_ascii();
         encode_command(words, &mut self.unsent);
         let asked = async {
             self.send().await?;
@@ -63,9 +70,9 @@ impl Connection {
                 self.read().await?;
             }
         };
-        let reply = timeout(REPLY_TIMEOUT, asked).await.with_context(|| format!("{words:?} timed out"))??;
+        let reply = timeout(limit, asked).await.with_context(|| format!("{} timed out", name()))??;
         if let Reply::Error(text) = &reply {
-            bail!("{words:?} failed: {text}");
+            bail!("{} failed: {text}", name());
         }
         Ok(reply)
     }

@@ -50,6 +50,10 @@ pub(crate) struct Peers {
 pub(crate) struct Program {
     binary: PathBuf,
     settings: &'static [[&'static str; 2]],
+    /// Further arguments of the server.
+    arguments: Vec<String>,
+    /// The library for `LD_PRELOAD`.
+    preload: Option<PathBuf>,
     /// The product and its version, such as "Valkey 9.1.0".
     pub(crate) version: String,
 }
@@ -79,7 +83,7 @@ impl Program {
             }
             _ => bail!("{binary} printed {:?} instead of a version: {advice}", said.trim()),
         };
-        Ok(Some(Self { binary: binary.into(), settings, version }))
+        Ok(Some(Self { binary: binary.into(), settings, arguments: Vec::new(), preload: None, version }))
     }
 
     /// Configures Kvrocks for a bulk load without fsync.
@@ -87,11 +91,26 @@ impl Program {
         Self { settings: &UNSYNCED_KVROCKS_SETTINGS, ..self }
     }
 
+    /// Gives Kvrocks half of `memory_mib` as its block cache and a quarter as write buffers, and preloads a library that
+    /// intercepts its reads. Its cursors name a key, so that a scan can start anywhere.
+    pub(crate) fn limited_kvrocks(self, memory_mib: u32, preload: PathBuf) -> Self {
+        let arguments = [
+            ("--rocksdb.block_cache_size", (memory_mib / 2).to_string()),
+            ("--rocksdb.write_buffer_size", (memory_mib / 8).to_string()),
+            ("--rocksdb.max_write_buffer_number", "2".to_owned()),
+            ("--rocksdb.read_options.async_io", "no".to_owned()),
+            ("--redis-cursor-compatible", "no".to_owned()),
+        ];
+        let arguments = arguments.into_iter().flat_map(|(name, value)| [name.to_owned(), value]).collect();
+        Self { arguments, preload: Some(preload), ..self }
+    }
+
     fn spawn(&self, directory: &Path, port: u16, replica_of: Option<u16>) -> Result<Child> {
         fs::create_dir(directory)?;
         let log = File::create(directory.join("log"))?;
         let mut command = Command::new(&self.binary);
         command.args(["--port", &port.to_string()]).arg("--dir").arg(directory).args(self.settings.as_flattened());
+        command.args(&self.arguments).envs(self.preload.iter().map(|library| ("LD_PRELOAD", library)));
         if let Some(first) = replica_of {
             command.args(["--replicaof", HOST, &first.to_string()]);
         }
@@ -146,7 +165,7 @@ impl Servers {
     }
 
     /// Returns the primary's HOST:PORT.
-    pub(super) fn address(&self) -> &str {
+    pub(crate) fn address(&self) -> &str {
         &self.address
     }
 
