@@ -119,6 +119,8 @@ pub struct RaftMetrics {
     pub paced_writes: Counter,
     /// Writes that flow control could not admit in time.
     pub rejected_paced_writes: Counter,
+    /// Uncached keys that were read ahead.
+    pub read_ahead_keys: Counter,
     /// ReadIndex rounds. Each serves all reads that were waiting.
     pub read_rounds: Counter,
     /// ReadIndex rounds that fell back to openraft because the voters' stored votes did not confirm the leader.
@@ -200,6 +202,10 @@ impl RaftMetrics {
             rejected_paced_writes: counter(
                 "kv_flow_rejected_writes",
                 "Writes that flow control could not admit in time",
+            ),
+            read_ahead_keys: counter(
+                "kv_read_ahead_keys",
+                "Uncached keys that were read ahead for entries and batches",
             ),
             read_rounds: counter(
                 "kv_read_rounds",

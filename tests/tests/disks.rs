@@ -7,5 +7,6 @@ mod disk_full;
 mod first_start;
 mod flow_control;
 mod power_cut;
+mod read_ahead;
 mod slow_disks;
 mod space_bound;

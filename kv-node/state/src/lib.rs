@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod unary;
 pub mod connections;
 pub mod admission;
+mod read_ahead;
 pub mod disk_reads;
 pub mod work;
 pub mod timeouts;

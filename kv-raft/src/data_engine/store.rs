@@ -9,8 +9,8 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use kv_env::{DAMAGED_HEADER, DAMAGED_RECORD, Environment};
 use kv_memory::Account;
@@ -29,6 +29,7 @@ use super::layout::migrate::{FORMAT, migrate, put_format};
 use super::levels::Levels;
 use super::mvcc::gc::Safepoints;
 use super::options::{self, DataOptions, Table};
+use super::read_ahead::Readers;
 use super::row_cache::RowCache;
 use super::sorted_run::Ingestion;
 use super::write_buffer::WriteBufferBudget;
@@ -53,6 +54,7 @@ pub(crate) struct Store {
     failure: Failure,
     blocks: Cache,
     rows: RowCache,
+    readers: OnceLock<Readers>,
     absences: AbsenceTable,
     write_buffer: WriteBufferBudget,
     change_buffer_budget: Arc<ChangeBufferBudget>,
@@ -122,6 +124,7 @@ impl Store {
             failure: Failure::default(),
             blocks,
             rows,
+            readers: OnceLock::new(),
             absences: AbsenceTable::default(),
             write_buffer,
             change_buffer_budget,
@@ -278,6 +281,11 @@ impl Store {
     /// Returns the row cache.
     pub(crate) fn rows(&self) -> &RowCache {
         &self.rows
+    }
+
+    /// Returns the state of read-ahead, which is off until this is set.
+    pub(super) fn readers(&self) -> &OnceLock<Readers> {
+        &self.readers
     }
 
     pub(super) fn levels(&self) -> &Levels {

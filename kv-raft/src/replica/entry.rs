@@ -71,6 +71,7 @@ impl Replica {
         self.context.count_log_bytes(batch.as_bytes().len());
         let begun = Instant::now();
         let (responder, committed, completed) = ProgressResponder::new();
+        let unread = self.entry_reads.is_active().then(|| batch.clone());
         failpoint!("replica.propose", await);
         if let Err(fatal) = self.raft.client_write_ff(batch, Some(responder)).await {
             // Raft stopped before it accepted the entry.
@@ -80,7 +81,13 @@ impl Replica {
                 ProposeError::Fatal(fatal.to_string())
             });
         }
-        let (completed, committed) = tokio::join!(completed, async { committed.await.map(|_| Instant::now()) });
+        let read_ahead = async {
+            if let Some(batch) = &unread {
+                Box::pin(self.entry_reads.before_commit(batch)).await;
+            }
+        };
+        let committed = async { committed.await.map(|_| Instant::now()) };
+        let (completed, committed, ()) = tokio::join!(completed, committed, read_ahead);
         if let Ok(committed) = committed {
             let metrics = &self.context.metrics;
             let shard = self.shard;

@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep};
 use super::{ExpiredKey, ProposeError, ReadError, Replica};
 use crate::blocking::{off_async_threads, spawn_blocking};
 use crate::command::{Command, EncodedCommand, Operation};
+use crate::data_engine::{ReadView, RowPart};
 use crate::tasks::SpawnBoxed as _;
 
 /// The keys per deletion command while deletion keeps up.
@@ -99,21 +100,19 @@ impl Replica {
         // Subscribers are notified after the last command, so a large scan would delay them.
         let large_scan = self.context.large_expiry_scans.try_acquire().ok().filter(|_| !is_reported);
         let keys_max = if large_scan.is_some() { LARGE_SCAN_KEYS_MAX } else { SCAN_KEYS_MAX };
-        let classifier = self.context.expiry_classifier.get().cloned();
         let found = spawn_blocking(move || {
-            let mut expired = view.expired(now, keys_max, SCAN_BYTES_MAX).ok()?;
-            let ended = expired.iter().filter(|_| is_reported).filter_map(|(at, key)| {
-                let value = view.expiring_value(key, *at)?;
-                let is_emptied = classifier.as_ref().is_some_and(|is_emptied| is_emptied(key, &value, *at));
-                Some(ExpiredKey { key: key.clone(), is_emptied })
-            });
-            let ended: Arc<[_]> = ended.collect();
+            let scan = view.expired(now, keys_max, SCAN_BYTES_MAX).ok()?;
+            let (is_cut_short, mut expired) = (scan.is_cut_short(), scan.keys);
+            let reported = if is_reported { expired.clone() } else { Vec::new() };
             // The lag is measured in the order of expiry, so that it does not grow during a sweep.
             let expiries: Vec<_> = expired.iter().map(|(at, _)| *at).collect();
             sort_backlog(&mut expired, is_descending);
-            Some((expired, expiries, ended))
+            Some((expired, expiries, reported, view, is_cut_short))
         });
-        let Ok(Some((expired, expiries, ended))) = found.await else { return Err(ProposeError::Stopped) };
+        let Ok(Some((expired, expiries, reported, view, is_cut_short))) = found.await else {
+            return Err(ProposeError::Stopped);
+        };
+        let ended = self.ended_keys(view, &reported).await;
         let _large_scan = large_scan.filter(|_| expired.len() > SCAN_KEYS_MAX);
         let mut remaining = expired.into_iter();
         while let Some(oldest) = expiries.get(expiries.len() - remaining.len()) {
@@ -133,17 +132,34 @@ impl Replica {
             }
         }
         if !ended.is_empty() {
-            let _ = self.context.expired_keys.send(ended);
+            let _ = self.context.expired_keys.send(ended.into());
         }
         // Keys that a transaction has locked stay until it is resolved.
-        Ok(expiries.len() >= SCAN_KEYS_MAX && self.is_unlocked())
+        Ok((expiries.len() >= SCAN_KEYS_MAX || is_cut_short) && self.is_unlocked())
+    }
+
+    /// Reads the keys of these index entries, and returns those that have really expired.
+    async fn ended_keys(&self, view: ReadView, expired: &[(Timestamp, Bytes)]) -> Vec<ExpiredKey> {
+        let classifier = self.context.expiry_classifier.get();
+        let mut ended = Vec::new();
+        for part in expired.chunks(COMMAND_KEYS_MAX) {
+            let cold = view.cold_keys(part.iter().map(|(_, key)| &key[..]), RowPart::Value);
+            cold.load().await;
+            let read = |(at, key): &(Timestamp, Bytes)| {
+                let value = view.expiring_value(key, *at)?;
+                let is_emptied = classifier.is_some_and(|is_emptied| is_emptied(key, &value, *at));
+                Some(ExpiredKey { key: key.clone(), is_emptied })
+            };
+            off_async_threads(|| ended.extend(part.iter().filter_map(read)));
+        }
+        ended
     }
 
     /// Proposes the deletions in commands of at most `per_command` operations.
     pub(super) async fn collect(&self, operations: &[Operation<'_>], per_command: usize) -> Result<(), ProposeError> {
         let mut remaining = operations;
         while !remaining.is_empty() {
-            let count = self.command_length(remaining, per_command)?;
+            let count = self.command_length(remaining, per_command).await?;
             let (operations, rest) = remaining.split_at(count);
             remaining = rest;
             let keys: Vec<_> = operations.iter().map(expired_key).collect();
@@ -163,14 +179,17 @@ impl Replica {
     }
 
     /// Returns how many of the first deletions go into one command, by the size of their values.
-    fn command_length(&self, operations: &[Operation<'_>], per_command: usize) -> Result<usize, ProposeError> {
+    async fn command_length(&self, operations: &[Operation<'_>], per_command: usize) -> Result<usize, ProposeError> {
         let count = operations.len().min(per_command);
         if count <= COMMAND_KEYS_MIN {
             return Ok(count);
         }
         let view = self.view().map_err(|_| ProposeError::Stopped)?;
-        let keys = operations.iter().take(count).map(expired_key);
-        off_async_threads(|| view.keys_within(keys, COMMAND_VALUE_BYTES_MAX)).map_err(|_| ProposeError::Stopped)
+        let keys: Vec<_> = operations.iter().take(count).map(expired_key).collect();
+        let cold = view.cold_keys(keys.iter().copied(), RowPart::Header);
+        cold.load().await;
+        let count = off_async_threads(|| view.keys_within(keys.into_iter(), COMMAND_VALUE_BYTES_MAX));
+        count.map_err(|_| ProposeError::Stopped)
     }
 
     /// Advances the shard's commit timestamp to `at`, which this leader's clock must have reached.

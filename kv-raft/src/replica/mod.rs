@@ -122,7 +122,7 @@ use crate::data_engine::{
 use crate::failpoint;
 use crate::log_store::{LogEngine, LogStore};
 use crate::pins::PinSet;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{EntryReads, StateMachine};
 use crate::transport::{Outbound, ReplicaAddress};
 use crate::types::{LeaderInfo, ShardRaft};
 
@@ -155,6 +155,7 @@ pub struct Replica {
     proposals: Proposals,
     bulk_window: parking_lot::Mutex<bulk_window::BulkWindow>,
     reads: Reads,
+    entry_reads: Arc<EntryReads>,
     load: Load,
     log: LogStore,
     outbound: Arc<Outbound>,
@@ -224,7 +225,7 @@ impl Replica {
             group.write_to(&mut store).await?;
             first_leader = Some(group.first_leader);
         }
-        let StartedRaft { raft, views, needed, machine_is_left, disk_gate, outbound } =
+        let StartedRaft { raft, views, needed, machine_is_left, disk_gate, entry_reads, outbound } =
             start_raft(&shared, ReplicaAddress { shard, replica }, &store).await?;
         let replica_state = shared.data.replica_state(shard)?;
         let quarantined = replica_state.watch_quarantine();
@@ -243,6 +244,7 @@ impl Replica {
             proposals: Proposals::default(),
             bulk_window: parking_lot::Mutex::default(),
             reads: Reads::default(),
+            entry_reads,
             load: Load::default(),
             log: store,
             outbound,

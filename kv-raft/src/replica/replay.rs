@@ -16,7 +16,7 @@ use crate::data_engine::checksum::NewestView;
 use crate::failpoint;
 use crate::log_store::LogStore;
 use crate::pins::PinSet;
-use crate::state_machine::{DiskGate, StateMachine};
+use crate::state_machine::{DiskGate, EntryReads, StateMachine};
 use crate::transport::{Network, Outbound, ReplicaAddress};
 use crate::types::ShardRaft;
 
@@ -27,6 +27,7 @@ pub(super) struct StartedRaft {
     pub(super) needed: PinSet<u64>,
     pub(super) machine_is_left: Arc<AtomicBool>,
     pub(super) disk_gate: Arc<DiskGate>,
+    pub(super) entry_reads: Arc<EntryReads>,
     pub(super) outbound: Arc<Outbound>,
 }
 
@@ -47,12 +48,15 @@ pub(super) async fn start_raft(
         let needed = machine.needed();
         let machine_is_left = machine.is_left();
         let disk_gate = machine.disk_gate();
+        let entry_reads = machine.entry_reads();
         let config = shared.raft_config(shard).map_err(StartError::Consensus)?;
         let outbound = Arc::<Outbound>::default();
         let network = Network::new(Arc::clone(shared.transport.inner()), address, Arc::clone(&outbound));
         failpoint!("replica.log_opened");
         match openraft::Raft::new(address.replica.0, Arc::new(config), network, store, machine).await {
-            Ok(raft) => return Ok(StartedRaft { raft, views, needed, machine_is_left, disk_gate, outbound }),
+            Ok(raft) => {
+                return Ok(StartedRaft { raft, views, needed, machine_is_left, disk_gate, entry_reads, outbound });
+            }
             // The second attempt applies nothing, so it is the last.
             Err(_) if disk_gate.has_refused() => {
                 tracing::warn!(%shard, "too little disk space to replay the log: the replica starts without the rest");

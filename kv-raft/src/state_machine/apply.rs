@@ -48,7 +48,7 @@ pub(crate) struct Core {
 pub(crate) struct Chunk<'a> {
     entries: Vec<(LogId, Content<'a>)>,
     /// Whether any command must read before it writes.
-    reads: bool,
+    pub(super) reads: bool,
     /// Whether any command may do much more work than its size suggests.
     may_be_slow: bool,
     /// Whether any command removes an expired lease. In an etcd keyspace, that deletes the lease's keys.
@@ -66,7 +66,7 @@ pub(crate) struct Chunk<'a> {
     /// The disk space for its old versions, once [`Core::measure`] has estimated it.
     pub(super) disk_bytes: u64,
     /// How many operations its commands hold.
-    operations: usize,
+    pub(super) operations: usize,
     /// The etcd calls that [`Core::measure`] has decoded.
     pub(super) decoded_calls: Vec<DecodedCall<'a>>,
     /// Whether its only command is a large deletion.
@@ -121,6 +121,19 @@ impl<'a> Chunk<'a> {
             }
         }
         Ok(chunk)
+    }
+
+    /// Returns the commands of each entry.
+    pub(super) fn commands(&self) -> impl Iterator<Item = &[Command<'a>]> {
+        self.entries.iter().map(|(_, content)| match content {
+            Content::Commands(entry) => entry.commands.as_slice(),
+            Content::Nothing | Content::AdminCommand(..) | Content::Membership(_) => &[],
+        })
+    }
+
+    /// Leaves all but the first `entries` to the next chunk.
+    pub(super) fn truncate(&mut self, entries: usize) {
+        self.entries.truncate(entries);
     }
 
     /// Applies the entries up to the one that reaches [`WRITTEN_BYTES_MAX`], and returns their replies.
@@ -294,7 +307,7 @@ impl Core {
             }
         }
         chunk.disk_bytes = footprint.disk_bytes();
-        chunk.entries.truncate(entries);
+        chunk.truncate(entries);
         if bytes > free_bytes {
             // A chunk that may wait for memory keeps no decoded calls.
             return Ok(ChunkValues::new(store, &self.replica_state).memory_bytes(bytes));

@@ -9,6 +9,8 @@
 //!
 //! **Disk space.** Before that, a chunk with many old versions claims their space, and waits for it (`disk_gate`).
 //!
+//! **Disk reads.** First of all, the uncached keys of a chunk are read concurrently (`entry_reads`).
+//!
 //! **Snapshots and purging.** openraft purges the log up to its latest snapshot, so it must learn only of durable
 //! state. At run time, [`SnapshotBuilder`] reports the state of the last flush, without any data. At startup,
 //! `get_current_snapshot` flushes before it returns.
@@ -26,6 +28,7 @@ mod counter;
 mod decide;
 mod disk_gate;
 mod edits;
+mod entry_reads;
 mod etcd;
 mod footprint;
 mod history;
@@ -65,6 +68,7 @@ use parking_lot::Mutex;
 
 use self::apply::{Chunk, Core, load_transactions};
 pub(crate) use self::disk_gate::DiskGate;
+pub(crate) use self::entry_reads::EntryReads;
 pub use self::sink::{ReceivedSnapshot, SnapshotSink};
 pub use self::snapshot::{SnapshotBuilder, SnapshotData, SnapshotView};
 pub(crate) use self::source::chunk_checksum;
@@ -73,7 +77,7 @@ use crate::admin_command::AdminCommand;
 use crate::blocking::off_async_threads;
 use crate::command::{CHECKSUM_ALGORITHM, CommandBatch, Replies};
 use crate::data_engine::checksum::{CheckView, NewestView};
-use crate::data_engine::{DataEngine, DataError};
+use crate::data_engine::{DataEngine, DataError, thread_disk_reads};
 use crate::disk_space::account::{CLAIM_BYTES_MIN, Claim, Purpose, Reservation, Shortage};
 use crate::failpoint;
 use crate::log_store;
@@ -126,6 +130,7 @@ pub struct StateMachine {
     /// Whether entries were dropped after Raft had shut down. No later entry may be applied then.
     has_dropped_entries: bool,
     disk_gate: Arc<DiskGate>,
+    entry_reads: Arc<EntryReads>,
 }
 
 /// The result of trying to apply a chunk.
@@ -165,6 +170,7 @@ impl DataEngine {
             is_left: Arc::default(),
             has_dropped_entries: false,
             disk_gate: Arc::default(),
+            entry_reads: Arc::new(EntryReads::new(self.clone(), shard)),
         })
     }
 
@@ -201,6 +207,11 @@ impl StateMachine {
     /// Returns the switch between waiting for disk space and failing without it.
     pub(crate) fn disk_gate(&self) -> Arc<DiskGate> {
         Arc::clone(&self.disk_gate)
+    }
+
+    /// Returns the read-ahead, which a leader starts when it proposes an entry.
+    pub(crate) fn entry_reads(&self) -> Arc<EntryReads> {
+        Arc::clone(&self.entry_reads)
     }
 
     /// If the entry just applied starts a consistency check, takes a view of exactly this state.
@@ -313,6 +324,10 @@ impl StateMachine {
         // The simulation compares the replies of all replicas.
         chunk.unawaited =
             entries.iter().take_while(|(_, responder)| !cfg!(feature = "sim") && responder.is_none()).count();
+        if self.entry_reads.is_due(&chunk) {
+            Box::pin(self.entry_reads.before_apply(&mut chunk)).await;
+            self.check_not_left()?;
+        }
         let mut charge = None;
         let mut space = None;
         loop {
@@ -325,11 +340,13 @@ impl StateMachine {
                     space = Some(self.disk_gate.wait(&engine, claim, shortage, &self.is_left).await?);
                 }
             }
-            // The engine may have closed meanwhile.
-            if self.is_left.load(Ordering::Acquire) {
-                return Err(DataError::NotHeld(self.shard));
-            }
+            self.check_not_left()?;
         }
+    }
+
+    /// Call it after a wait, during which the engine may have closed.
+    fn check_not_left(&self) -> Result<(), DataError> {
+        if self.is_left.load(Ordering::Acquire) { Err(DataError::NotHeld(self.shard)) } else { Ok(()) }
     }
 
     /// Applies the first entries of a chunk, unless they must wait for disk space, or for `charge` to grow.
@@ -370,7 +387,11 @@ impl StateMachine {
             }
             core.apply(chunk).map(Attempt::Applied)
         };
+        let disk_reads = thread_disk_reads();
         let attempt = if blocks { off_async_threads(apply) } else { apply() };
+        if thread_disk_reads() > disk_reads {
+            self.entry_reads.activate();
+        }
         core.engine().write_out_if_due();
         attempt
     }

@@ -13,6 +13,7 @@ mod shard_limit;
 mod validation;
 mod threads;
 pub(super) mod rows;
+mod upcoming_rows;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};

@@ -7,7 +7,8 @@ use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_GET_BYTES_MAX, KEY_BYTES_MAX};
 use kv_proto::pb::v1::{BatchGetRequest, BatchGetResponse, ReadOptions};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Versioned;
-use kv_raft::data_engine::{DataError, ReadKeys};
+use kv_raft::data_engine::{DataError, ReadKeys, RowPart};
+use tokio::time::timeout_at;
 
 use super::{
     AccessCheck, AccessError, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes,
@@ -83,6 +84,11 @@ async fn find(
     let mut priority = None;
     let (found, at) = loop {
         let (view, at) = call.view(batch.read.as_ref(), ReadKeys::Keys(&wanted)).await?;
+        let cold = view.cold_keys(wanted.iter().copied(), RowPart::Value);
+        if cold.len() > 1 {
+            // The read below reports a timeout.
+            let _ = timeout_at(call.deadline, cold.load_in_turns()).await;
+        }
         let (view, _cancel_on_drop) = view.cancellable();
         let wanted = keys.to_vec();
         let get_many = move || {

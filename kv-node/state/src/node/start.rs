@@ -67,6 +67,7 @@ use crate::connections::port::Port;
 use crate::disk_reads::DiskReads;
 use crate::observe::activity::Activity;
 use crate::observe::readiness::{Check, Readiness};
+use crate::read_ahead::TenantScheduler;
 use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::audit::Audit;
 use crate::security::audit::chain::Event;
@@ -182,6 +183,9 @@ impl Node {
             entry.rejoin(&identity, &transport, early).await?;
         }
         let Engines { log, data } = engines;
+        let disk_reads = Arc::new(DiskReads::new(multi_get, config.sizing_threads(), admission.memory().clone()));
+        // Replicas already read ahead while they replay their logs.
+        data.enable_read_ahead(TenantScheduler::new(&disk_reads, current.view()), raft_metrics.read_ahead_keys.clone());
         let timing = timing(&config);
         let metrics = raft_metrics;
         let parts = ContextParts { log, data, transport: transport.clone(), clock: clock.clone(), metrics, timing };
@@ -216,7 +220,6 @@ impl Node {
         let changed = Arc::new(Notify::new());
         let locator = Arc::new(LeaderLocator::new(host.clone(), leaders.clone(), current.view().clone(), &config));
         let editor = Editor::new(Arc::clone(&host), Arc::clone(&locator), peers.clone(), Arc::clone(&changed));
-        let disk_reads = Arc::new(DiskReads::new(multi_get, config.sizing_threads(), admission.memory().clone()));
         let shared = Arc::new(NodeShared {
             activity: Activity::new(&config),
             consumers: parking_lot::Mutex::default(),

@@ -16,6 +16,7 @@ mod expiry;
 mod fire;
 mod levels;
 mod memory;
+mod read_ahead;
 mod reads;
 mod rewrites;
 mod reclaim;
@@ -27,6 +28,7 @@ mod merged_journal;
 mod split;
 mod feed;
 mod frozen_feed;
+mod queues;
 
 use std::io;
 use std::path::Path;

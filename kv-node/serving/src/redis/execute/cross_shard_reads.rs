@@ -100,6 +100,10 @@ impl Rows for ReplicaRows {
         if is_newer { Err(CommandError::Torn) } else { Ok(row) }
     }
 
+    fn expect_pages(&self, keys: Vec<Bytes>) {
+        self.reader.expect_pages(keys);
+    }
+
     fn reserve_memory(&self, bytes: usize) -> Option<usize> {
         self.reader.reserve_memory(bytes)
     }
@@ -201,6 +205,8 @@ impl Executor {
             is_ahead: Cell::new(false),
         };
         rows.advance_time();
+        let views = rows.replicas.iter().map(|replica| replica.local.view.clone()).collect();
+        rows.reader.expect_jobs(std::slice::from_ref(job_batch), views);
         let is_fast = job_batch.jobs.iter().all(is_fast);
         if !is_fast {
             rows.reader.expect_blocking_thread();

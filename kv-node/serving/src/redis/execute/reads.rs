@@ -68,6 +68,10 @@ impl Rows for LeaderRows {
         if is_newer { Err(CommandError::Torn) } else { Ok(row) }
     }
 
+    fn expect_pages(&self, keys: Vec<Bytes>) {
+        self.reader.expect_pages(keys);
+    }
+
     fn reserve_memory(&self, bytes: usize) -> Option<usize> {
         self.reader.reserve_memory(bytes)
     }
@@ -220,6 +224,7 @@ impl Executor {
         let now = Cell::new(self.round_time(Some(&local))?);
         let large_round = Arc::clone(&database.large_round);
         let rows = LeaderRows { reader: RowReader::new(database, Some(local.clone())), local, now };
+        rows.reader.expect_jobs(slice::from_ref(job_batch), Vec::new());
         let is_fast = job_batch.jobs.iter().all(is_fast);
         if !is_fast {
             rows.reader.expect_blocking_thread();

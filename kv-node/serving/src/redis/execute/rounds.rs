@@ -270,6 +270,7 @@ impl Executor {
             None => None,
         };
         let mut reader = RowReader::new(database.clone(), local.clone());
+        reader.expect_jobs(job_batches, Vec::new());
         if queue_id.only_reads && queue_id.shard.is_queued() {
             reader.allow_follower_reads();
         }

@@ -17,13 +17,16 @@ use kv_proto::limits::KEY_BYTES_MAX;
 use kv_proto::slot::Slot;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::blocking::off_async_threads;
-use kv_raft::data_engine::{ReadKeys, ReadView};
+use kv_raft::command::Versioned;
+use kv_raft::data_engine::{DataError, ReadKeys, ReadView};
 use kv_raft::replica::{ReadMode, Replica};
 use kv_values::errors::{CommandError, Result};
+use kv_values::round::JobBatch;
 use kv_values::rows::{Among, Position, Row, Rows, is_script, user_key};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::upcoming_rows::UpcomingRows;
 use crate::redis::blocking::block_on;
 use crate::redis::database::Database;
 
@@ -81,6 +84,7 @@ pub(in crate::redis) struct RowReader {
     followers: RefCell<HashMap<ShardId, Option<LocalReplica>>>,
     /// The slots that scans cover, if not all.
     slots: Option<RangeInclusive<Slot>>,
+    upcoming: RefCell<UpcomingRows>,
     runtime: Handle,
 }
 
@@ -100,6 +104,7 @@ impl RowReader {
             shard_count: OnceCell::new(),
             followers,
             slots: None,
+            upcoming: RefCell::default(),
             runtime: Handle::current(),
         }
     }
@@ -116,10 +121,15 @@ impl RowReader {
         self.allows_follower_reads = true;
     }
 
-    /// Declares that the reader runs on a blocking thread. It then skips the attempt to read a row without the disk,
-    /// which a cache miss would have to repeat.
+    /// Declares that the reader runs on a blocking thread. Unless rows may be read ahead, it then skips the attempt to
+    /// read a row without the disk, which a cache miss would have to repeat.
     pub(super) fn expect_blocking_thread(&self) {
         self.inline_bytes_left.set(0);
+    }
+
+    /// Makes the first cache miss read the heads of these jobs ahead, from the reader's replicas or from `views`.
+    pub(super) fn expect_jobs(&self, job_batches: &[Arc<JobBatch>], views: Vec<ReadView>) {
+        self.upcoming.replace(UpcomingRows::new(job_batches, views));
     }
 
     /// Makes scans start and end with these slots.
@@ -197,7 +207,7 @@ impl RowReader {
             off_async_threads(|| view.get_at(encoded, at))
         } else {
             let cached = if self.inline_bytes_left.get() > 0 { view.get_cached(encoded).transpose() } else { None };
-            cached.unwrap_or_else(|| off_async_threads(|| view.get(encoded)))
+            cached.unwrap_or_else(|| off_async_threads(|| self.get_blocking(view, encoded)))
         };
         let Some(found) = found.map_err(|_| CommandError::Unreadable)? else { return Ok(None) };
         self.inline_bytes_left.update(|bytes| bytes.saturating_sub(found.value.len()));
@@ -211,6 +221,26 @@ impl RowReader {
             return self.wait(self.ask(key));
         };
         Ok(Some(Row { value, version: found.commit.0, expires: found.ends.at().map(|at| at.millis()) }))
+    }
+
+    /// Reads a row. If that needs the disk, it first reads the upcoming rows concurrently.
+    fn get_blocking(&self, view: &ReadView, encoded: &Bytes) -> std::result::Result<Option<Versioned>, DataError> {
+        if self.upcoming.borrow().is_empty() {
+            return view.get(encoded);
+        }
+        if let Some(found) = view.get_cached(encoded)? {
+            return Ok(found);
+        }
+        let cold = {
+            let followers = self.followers.borrow();
+            let opened: Vec<_> =
+                self.local.iter().chain(followers.values().flatten()).map(|local| &local.view).collect();
+            self.upcoming.borrow_mut().take_cold(&self.database.space, &opened)
+        };
+        if cold.len() > 1 {
+            let _ = self.wait(cold.load().map(Ok));
+        }
+        view.get(encoded)
     }
 
     /// Returns the version of a row's absence, if the local replica holds the row's key and has no such row.
@@ -305,6 +335,10 @@ impl Rows for RowReader {
             }
             Ok(())
         });
+    }
+
+    fn expect_pages(&self, keys: Vec<Bytes>) {
+        self.upcoming.borrow_mut().set_pages(keys);
     }
 
     fn may_be_stale(&self, key: &Bytes) -> bool {
