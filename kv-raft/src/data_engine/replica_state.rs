@@ -22,6 +22,7 @@ use super::absences::Absences;
 use super::changes::buffer::ChangeBuffer;
 use super::changes::idle_periods::IdlePeriods;
 use super::changes::inherited::InheritedChanges;
+use super::empty_ranges::EmptyRanges;
 use super::error::DataError;
 use super::etcd::key_index::KeyIndex;
 use super::etcd::revisions::Revisions;
@@ -173,6 +174,8 @@ pub(crate) struct LocalReplicaState {
     quarantined: watch::Sender<Option<u64>>,
     /// Coordinates the row cache with this replica's writes.
     pub(crate) gate: CacheGate,
+    /// The key ranges that scans may seek past.
+    pub(super) empty_ranges: EmptyRanges,
     /// When the next key expires.
     pub(crate) expiries: Arc<NextExpiry>,
     /// The leases and their attached keys.
@@ -218,6 +221,7 @@ impl LocalReplicaState {
             replaced: Mutex::default(),
             progress: ArcSwap::new(progress),
             gate: CacheGate::default(),
+            empty_ranges: EmptyRanges::default(),
             expiries: Arc::default(),
             leased: Arc::default(),
             locks: Arc::default(),
