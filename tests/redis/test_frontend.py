@@ -1,4 +1,4 @@
-"""Blocked clients, client-side caching, large databases, Sentinel discovery, MONITOR and per-node counts, on three nodes."""
+"""Blocked clients, client-side caching, large databases, discovery, MONITOR and per-node counts, on three nodes."""
 
 import os
 import re
