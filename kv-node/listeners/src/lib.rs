@@ -20,7 +20,7 @@ mod elements;
 mod overdue;
 pub mod unsent;
 pub mod receipts;
-mod malformed;
+pub mod malformed;
 
 use std::net::IpAddr;
 

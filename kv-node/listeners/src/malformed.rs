@@ -20,11 +20,15 @@ pub(super) fn respond(response: Response) -> Response {
         return response;
     }
     match Status::from_header_map(response.headers()) {
-        Some(status) if is_of_decoder(&status) => {
-            Status::from(ServiceError::invalid("request", status.message())).into_http()
-        }
+        Some(status) if is_of_decoder(&status) => documented(status).into_http(),
         Some(_) | None => response,
     }
+}
+
+/// Converts a decoding failure, and returns any other error unchanged.
+#[must_use]
+pub fn documented(status: Status) -> Status {
+    if is_of_decoder(&status) { ServiceError::invalid("request", status.message()).into() } else { status }
 }
 
 fn is_of_decoder(status: &Status) -> bool {

@@ -12,6 +12,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use kv_memory::{Charge, Class, Owner};
 use kv_node_base::refusals::{not_ready, refused};
 use kv_node_base::time::now_ms;
+use kv_node_listeners::malformed;
 use kv_node_state::cluster::locator::LeaderSearch;
 use kv_node_state::connections::limits::Peer;
 use kv_node_state::errors::{deadline, internal, overloaded};
@@ -394,7 +395,8 @@ impl RedisPeerService for Api {
         let (chunks, unsent) = mpsc::channel(CHUNKS_UNSENT);
         let (ended, error) = oneshot::channel();
         self.redis.tasks.spawn(async move { drop(ended.send(peer_stream::serve(calls, chunks, evaluate).await)) });
-        let error = error.into_stream().filter_map(|error| ready(error.ok().flatten().map(Err)));
+        let error =
+            error.into_stream().filter_map(|error| ready(error.ok().flatten().map(malformed::documented).map(Err)));
         Ok(Response::new(combined(ReceiverStream::new(unsent)).map(Ok).chain(error).boxed()))
     }
 

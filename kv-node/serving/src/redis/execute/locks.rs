@@ -4,7 +4,6 @@
 //! read past them would conflict, and a read would need a round.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kv_node_state::router::Space;
@@ -16,9 +15,7 @@ use kv_values::rows::{head_key, keyspace};
 use tokio::time::timeout;
 
 use super::Executor;
-
-/// Many times the two commits that release a lock. A lock that is held for longer belongs to a large or stalled transaction.
-const LOCK_WAIT_MAX: Duration = Duration::from_millis(100);
+use super::rows::LOCK_WAIT_MAX;
 
 /// Further keys are not examined.
 const KEYS_MAX: usize = 1024;

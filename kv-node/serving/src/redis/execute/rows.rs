@@ -33,6 +33,9 @@ use crate::redis::database::Database;
 /// How long an unresponsive shard may delay a shard queue per attempt. Two attempts cover an election.
 pub(in crate::redis) const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Many times the two commits that release a lock. A lock that is held for longer belongs to a large or stalled transaction.
+pub(super) const LOCK_WAIT_MAX: Duration = Duration::from_millis(100);
+
 /// After this many bytes, a round treats even cached rows as blocking reads, so that it does not occupy a worker thread.
 const CACHED_BYTES_MAX: usize = 2 << 20;
 
@@ -77,6 +80,7 @@ pub(in crate::redis) struct RowReader {
     inline_bytes_left: Cell<usize>,
     examined_keys: Cell<u64>,
     has_remote_reads: Cell<bool>,
+    has_awaited_lock: Cell<bool>,
     requests: Cell<usize>,
     shard_count: OnceCell<usize>,
     allows_follower_reads: bool,
@@ -100,6 +104,7 @@ impl RowReader {
             inline_bytes_left: Cell::new(CACHED_BYTES_MAX),
             examined_keys: Cell::new(0),
             has_remote_reads,
+            has_awaited_lock: Cell::new(false),
             requests,
             shard_count: OnceCell::new(),
             followers,
@@ -251,6 +256,21 @@ impl RowReader {
         Ok(if self.read(view, key, &encoded)?.is_none() { version } else { None })
     }
 
+    /// Reserves a key of the local replica.
+    fn reserve(&self, encoded: &Bytes) {
+        self.database.server.contention().reservations.hold(encoded, self.database.owner);
+    }
+
+    /// Waits briefly for a transaction that is about to change a row of the local replica, as a request would. A reader
+    /// waits only once, because one transaction often locks many of its rows.
+    fn await_lock(&self, encoded: &Bytes) {
+        let Some(LocalReplica { replica, .. }) = &self.local else { return };
+        if replica.is_write_locked(encoded) && !self.has_awaited_lock.replace(true) {
+            let _ = self
+                .wait(async { Ok(timeout(LOCK_WAIT_MAX, replica.settled(ReadKeys::Keys(&[encoded]), None)).await) });
+        }
+    }
+
     fn remember(&self, key: Bytes, row: Result<Option<Row>>) {
         if self.fetched_bytes.get() < PREFETCH_BYTES_MAX {
             let bytes = key.len() + row.iter().flatten().map(|row| row.value.len()).sum::<usize>();
@@ -286,7 +306,10 @@ impl Rows for RowReader {
     fn get(&self, key: &Bytes) -> Result<Option<Row>> {
         if let Some((view, encoded)) = self.local_view(key) {
             if self.database.conflicts > 1 {
-                self.database.server.contention().reservations.hold(&encoded, self.database.owner);
+                self.reserve(&encoded);
+            }
+            if self.database.conflicts > 0 {
+                self.await_lock(&encoded);
             }
             return self.read(view, key, &encoded);
         }
@@ -313,8 +336,15 @@ impl Rows for RowReader {
             return;
         }
         let mut seen = HashSet::new();
-        let is_new = |key: &Bytes| {
-            key.len() <= KEY_BYTES_MAX && self.local_view(key).is_none() && !self.fetched.borrow().contains_key(key)
+        let is_new = |key: &Bytes| match self.local_view(key) {
+            Some((_, encoded)) => {
+                // All shards reserve their keys together. A rival that could lock some would block this round's requests.
+                if self.database.conflicts > 0 {
+                    self.reserve(&encoded);
+                }
+                false
+            }
+            None => key.len() <= KEY_BYTES_MAX && !self.fetched.borrow().contains_key(key),
         };
         let keys = keys.take(PREFETCH_ROWS_MAX).filter(is_new).filter(|key| seen.insert(key.clone()));
         let mut keys: Vec<_> = keys.collect();
