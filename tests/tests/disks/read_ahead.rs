@@ -22,6 +22,11 @@ fn value(key: &str) -> String {
     key.repeat(200)
 }
 
+/// Returns a value that goes to a blob file, which neither the reads of neighbouring keys nor background searches cache.
+fn large_value(key: &str) -> String {
+    key.repeat(1200)
+}
+
 fn connect(address: &str) -> Result<Connection> {
     let connection = redis::Client::open(format!("redis://{address}"))?.get_connection()?;
     connection.set_read_timeout(Some(HANG_TIMEOUT))?;
@@ -37,9 +42,9 @@ async fn deletions_and_batches_of_reads_load_their_keys_ahead_after_a_restart() 
     cluster.create_database(0).await?;
     let (deleted, read, strings) = (keys("deleted"), keys("read"), keys("string"));
     let client = cluster.client().await?;
-    deleted.iter().chain(&read).fold(client.batch(), |batch, key| batch.put(key.clone(), value(key))).await?;
-    // These values go to blob files, which the background searches of a Redis database do not cache.
-    let pairs: Vec<_> = strings.iter().map(|key| (key, value(key).repeat(5))).collect();
+    deleted.iter().fold(client.batch(), |batch, key| batch.put(key.clone(), value(key))).await?;
+    read.iter().fold(client.batch(), |batch, key| batch.put(key.clone(), large_value(key))).await?;
+    let pairs: Vec<_> = strings.iter().map(|key| (key, large_value(key))).collect();
     let write = || async { block_in_place(|| Ok(connect(address)?.mset::<_, _, ()>(&pairs)?)) };
     wait::until("the database", HANG_TIMEOUT, write).await?;
     // Afterwards every replica has applied the keys, so its restart leaves them in files only.
@@ -59,7 +64,7 @@ async fn deletions_and_batches_of_reads_load_their_keys_ahead_after_a_restart() 
 
     let before_get = cluster.counter_total(READ_AHEAD_KEYS).await?;
     for (key, found) in read.iter().zip(client.batch_get(read.clone()).await?) {
-        ensure!(found.is_some_and(|found| found.value == value(key)), "{key} has a wrong value");
+        ensure!(found.is_some_and(|found| found.value == large_value(key)), "{key} has a wrong value");
     }
     let before_mget = cluster.counter_total(READ_AHEAD_KEYS).await?;
     ensure!(before_mget - before_get >= KEYS / 2, "the get has read {} keys ahead", before_mget - before_get);

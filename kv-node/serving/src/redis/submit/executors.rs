@@ -2,7 +2,7 @@
 //!
 //! Not here: which slot that is (`contention::contended_slots`); finding the leader (`deliver`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kv_proto::ids::KeyspaceId;
 use kv_proto::keys;
@@ -35,13 +35,17 @@ impl Submitter {
         have_leaders.then(|| ShardQueueId::new(database, QueueShard::Shard(executor.id())))
     }
 
-    /// Returns the number of jobs of a batch, if its first job is a transaction on a contended slot. Otherwise returns 0.
+    /// Returns the number of connections in a batch, if its first job is a transaction on a contended slot. Otherwise returns 0.
     pub(super) fn contending_clients<'j>(&self, queue_id: ShardQueueId, jobs: impl Iterator<Item = &'j Job>) -> usize {
         let mut jobs = jobs.peekable();
         let is_contending =
             |job: &&Job| self.contended.lock().executor(queue_id.database, round::slots(job), Instant::now()).is_some();
         let has_shard = queue_id.shard.id().is_some() && !queue_id.only_reads;
-        if has_shard && jobs.peek().is_some_and(is_contending) { jobs.count() } else { 0 }
+        if has_shard && jobs.peek().is_some_and(is_contending) {
+            jobs.map(|job| job.connection).collect::<BTreeSet<_>>().len()
+        } else {
+            0
+        }
     }
 
     /// Returns the queue whose executor evaluates a batch. The cross-shard queue may choose anew for each batch, because
