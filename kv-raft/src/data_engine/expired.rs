@@ -2,7 +2,8 @@
 //!
 //! The index also has tombstones until RocksDB compacts them, and after a split the entries of other shards. A scan
 //! therefore ends at the first row of any kind that is not due, or after a bounded number of such rows. The next scan
-//! starts there, or at the first entry that this one has returned.
+//! starts there, or at the first entry that this one has returned. Scans end for good at an upper bound on the replica's
+//! own entries, so that a shard without expiring keys does not follow its neighbour's.
 //!
 //! Invariants: [`NextExpiry::is_due`] is true whenever an index entry is due.
 //!
@@ -24,12 +25,16 @@ use super::options::Table;
 use super::read::ReadView;
 use super::rows::damaged;
 use super::scan_cursor::SKIPPED_PER_MOVE_MAX;
+use crate::command::LEASED;
 
 /// In each extent, a scan passes this many tombstones and entries of other shards for each key that it may return.
 const PASSED_PER_KEY: usize = 16;
 
 /// A place in the index: an expiry time and an encoded key.
 type Position = (Timestamp, Bytes);
+
+/// The position after all entries.
+const END: Position = (Timestamp::MAX, Bytes::new());
 
 /// The result of one scan of the index.
 #[derive(Debug, Default)]
@@ -68,12 +73,21 @@ pub(crate) struct NextExpiry {
     came: AtomicU64,
     /// No entry of the replica precedes this position, apart from those added since the last scan.
     first: Mutex<Position>,
+    /// No entry of the replica is later, apart from leases. A scan from time zero raises it to the end of the index.
+    last: AtomicU64,
     /// The earliest expiry that the leader's last scan found overdue.
     pub(crate) overdue_since: Mutex<Option<Timestamp>>,
 }
 
 impl NextExpiry {
-    /// Records the expiry time of a newly written key.
+    /// Records the earliest and the latest expiry time of newly written keys.
+    pub(crate) fn came_between(&self, first: Timestamp, last: Timestamp) {
+        // A scan that learns of the keys must not end before them.
+        self.last.fetch_max(last.0, Ordering::AcqRel);
+        self.came(first);
+    }
+
+    /// Makes the next scan start by `expires`. Zero stands for keys whose expiry times are unknown.
     pub(crate) fn came(&self, expires: Timestamp) {
         self.came.fetch_min(expires.0, Ordering::AcqRel);
         self.due.fetch_min(expires.0, Ordering::AcqRel);
@@ -118,8 +132,17 @@ impl ReadView {
         let limits = ScanLimits { keys: most, key_bytes: bytes_max, passed: most.saturating_mul(PASSED_PER_KEY) };
         let mut scan = ExpiryScan { limits, ..ExpiryScan::default() };
         let ends: Result<Vec<Position>, DataError> = self.snapshot().and_then(|snapshot| {
-            let extents = self.areas().extents();
-            extents.map(|extent| self.scan_expiries(&snapshot, extent, &start, now, &mut scan)).collect()
+            if start.0 == Timestamp(0) {
+                for extent in self.areas().extents() {
+                    expiries.last.fetch_max(self.last_expiry(&snapshot, extent)?.0, Ordering::AcqRel);
+                }
+            }
+            let last = Timestamp(expiries.last.load(Ordering::Acquire));
+            let scan_extent = |extent| -> Result<Position, DataError> {
+                let end = self.scan_expiries(&snapshot, extent, &start, now.min(last), &mut scan)?;
+                Ok(if end.0 > last { END } else { end })
+            };
+            self.areas().extents().map(scan_extent).collect()
         });
         // An outdated view has not seen the keys that came with a merge or a Raft snapshot.
         if ends.is_err() || !self.areas().is_same(&self.replica_state().progress().areas) {
@@ -135,6 +158,25 @@ impl ReadView {
         Ok(scan)
     }
 
+    /// Returns an upper bound on the expiry times of all shards in one extent, apart from leases.
+    fn last_expiry(&self, snapshot: &Snapshot<'_>, extent: ExtentId) -> Result<Timestamp, DataError> {
+        let (start, end) = (RowKind::Expiries.start(extent.0), keys::meta_expiry(extent, LEASED, &[]));
+        let mut marks = self.expiry_marks(snapshot, &start, &end);
+        marks.seek_before(&end);
+        let last = match marks.row() {
+            Some((mark, _)) => Some(mark.to_vec()),
+            None => self.store().checked(marks.stop_key())?,
+        };
+        last.map_or(Ok(Timestamp(0)), |mark| decode(&mark).map(|(expires, _)| expires))
+    }
+
+    fn expiry_marks<'s>(&'s self, snapshot: &'s Snapshot<'s>, start: &[u8], end: &[u8]) -> BoundedIterator<'s> {
+        let store = self.store();
+        let options =
+            IteratorOptions { skipped_max: SKIPPED_PER_MOVE_MAX as u64, fills_cache: true, omits_blobs: false };
+        BoundedIterator::new(store.db(), store.table(Table::Meta), Some(snapshot), start, end, options)
+    }
+
     /// Adds the expired keys of one extent to `scan`, and returns the first position that it has not examined.
     fn scan_expiries(
         &self,
@@ -146,17 +188,14 @@ impl ReadView {
     ) -> Result<Position, DataError> {
         let store = self.store();
         let (start, end) = (keys::meta_expiry(extent, *since, from), RowKind::Expiries.end(extent.0));
-        let options =
-            IteratorOptions { skipped_max: SKIPPED_PER_MOVE_MAX as u64, fills_cache: true, omits_blobs: false };
-        let mut marks =
-            BoundedIterator::new(store.db(), store.table(Table::Meta), Some(snapshot), &start, &end, options);
+        let mut marks = self.expiry_marks(snapshot, &start, &end);
         marks.seek(&start);
         let mut passed = 0;
         loop {
             let found = marks.row().map(|(mark, _)| mark);
             let stop = if found.is_none() { store.checked(marks.stop_key())? } else { None };
-            let Some(mark) = found.or(stop.as_deref()) else { return Ok((Timestamp::MAX, Bytes::new())) };
-            let (expires, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("key in the expiry index"))?;
+            let Some(mark) = found.or(stop.as_deref()) else { return Ok(END) };
+            let (expires, key) = decode(mark)?;
             if expires > now || scan.is_full() || passed >= scan.limits.passed {
                 return Ok((expires, Bytes::copy_from_slice(key)));
             }
@@ -176,4 +215,8 @@ impl ReadView {
             scan.passed = scan.passed.max(passed);
         }
     }
+}
+
+fn decode(mark: &[u8]) -> Result<(Timestamp, &[u8]), DataError> {
+    keys::decode_expiry(mark).ok_or_else(|| damaged("key in the expiry index"))
 }

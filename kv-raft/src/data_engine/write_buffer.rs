@@ -165,6 +165,8 @@ pub(crate) struct ChunkWrites {
     pub(crate) indexed: Vec<IndexChange>,
     /// The earliest expiry time among the written keys.
     pub(crate) first_expiry: Option<Timestamp>,
+    /// The latest one, or zero.
+    pub(crate) last_expiry: Timestamp,
     /// The changed leases and attached keys, with their new expiry.
     pub(crate) leased: Vec<(Bytes, Lifetime)>,
     /// The changed sessions. `None` deletes the session.

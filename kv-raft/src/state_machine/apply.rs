@@ -398,7 +398,7 @@ impl Core {
         changed.sessions = self.sessions.take_changed();
         progress.session_clock = self.sessions.clock();
         let quarantined = changed.quarantined;
-        let first_expiry = changed.first_expiry;
+        let (first_expiry, last_expiry) = (changed.first_expiry, changed.last_expiry);
         let leased = std::mem::take(&mut changed.leased);
         let watch_position = progress.watch_position();
         let (revisions, mut deleted_ranges) = etcd.map(EtcdWriter::into_results).unwrap_or_default();
@@ -435,7 +435,7 @@ impl Core {
         }
         self.transactions.release()?;
         self.engine.record_copies(&replica_state, copies);
-        first_expiry.into_iter().for_each(|expires| replica_state.expiries.came(expires));
+        first_expiry.into_iter().for_each(|first| replica_state.expiries.came_between(first, last_expiry));
         self.engine.lease_ends().record(&leased);
         replica_state.leased.came(leased, self.sessions.clock().now());
         if let Some(checked) = quarantined {

@@ -55,7 +55,10 @@ pub(super) fn put<'a>(
                 let (row, value, value_bytes) = make_row(overlay, values, key, value, make)?;
                 written_bytes += value_bytes;
                 changed.latest.push(row);
-                changed.first_expiry = changed.first_expiry.into_iter().chain(ends.at()).min();
+                if let Some(expires) = ends.at() {
+                    changed.first_expiry = Some(changed.first_expiry.map_or(expires, |first| first.min(expires)));
+                    changed.last_expiry = changed.last_expiry.max(expires);
+                }
                 changed.note_leased(key, ends);
                 overlay.record(key, Some((RowHeader { stamp, value_bytes }, value)));
                 note(key);

@@ -128,6 +128,30 @@ async fn expiry_scans_pass_each_due_entry_of_a_neighbour_once_and_in_bounded_ste
 }
 
 #[tokio::test]
+async fn expiry_scans_do_not_follow_the_keys_that_a_neighbour_writes_after_the_split() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, child) = neighbour_of_sessions(dir.path()).await;
+    let after = |ttls: u64| START_MS + ttls * SESSION_TTL;
+    let expired = |ms| {
+        let scan = engine.view(CHILD).unwrap().expired(at(ms), SESSIONS, usize::MAX).unwrap();
+        (scan.keys.len(), scan.passed)
+    };
+    let is_due = |ms| engine.replica_state(CHILD).unwrap().expiries.is_due(at(ms));
+    assert_eq!(expired(START_MS + 1000), (0, 0));
+    let parent = machine(&engine, SHARD);
+    let later = [ends_so(b"a", Expiry::After(3 * SESSION_TTL)), ends_so(b"b", Expiry::After(9 * SESSION_TTL))];
+    reply_to(&parent, &batch(4, at(START_MS + 2000), &later));
+    engine.write_out(SHARD).unwrap();
+    assert_eq!(expired(after(2)), (0, SESSIONS));
+    assert!(!is_due(after(20)));
+
+    let own = [ends_so(b"x", Expiry::After(2 * SESSION_TTL)), put_until(b"y")];
+    reply_to(&child, &batch(1, at(after(4)), &own));
+    assert!(is_due(after(5)));
+    assert_eq!(expired(after(20)), (2, 0));
+}
+
+#[tokio::test]
 async fn an_expiry_scan_passes_no_tombstones_that_are_not_due() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = replica(dir.path(), Duration::ZERO);
