@@ -9,7 +9,7 @@
 //!
 //! Not here: deciding that a key has expired (`state_machine::decide`); deleting it (`replica::expiry`).
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use kv_env::{BoundedIterator, IteratorOptions};
@@ -75,6 +75,9 @@ pub(crate) struct NextExpiry {
     first: Mutex<Position>,
     /// No entry of the replica is later, apart from leases. A scan from time zero raises it to the end of the index.
     last: AtomicU64,
+    /// How many scans from `first` were cut short. Each doubles the rows that the next may pass, because a locked key
+    /// keeps `first` in its place.
+    stalled_scans: AtomicU32,
     /// The earliest expiry that the leader's last scan found overdue.
     pub(crate) overdue_since: Mutex<Option<Timestamp>>,
 }
@@ -129,7 +132,9 @@ impl ReadView {
     pub(crate) fn expired(&self, now: Timestamp, most: usize, bytes_max: usize) -> Result<ExpiryScan, DataError> {
         let expiries = &self.replica_state().expiries;
         let start = expiries.begin();
-        let limits = ScanLimits { keys: most, key_bytes: bytes_max, passed: most.saturating_mul(PASSED_PER_KEY) };
+        let stalled_scans = expiries.stalled_scans.load(Ordering::Relaxed);
+        let passed = most.saturating_mul(PASSED_PER_KEY).saturating_mul(2_usize.saturating_pow(stalled_scans));
+        let limits = ScanLimits { keys: most, key_bytes: bytes_max, passed };
         let mut scan = ExpiryScan { limits, ..ExpiryScan::default() };
         let ends: Result<Vec<Position>, DataError> = self.snapshot().and_then(|snapshot| {
             if start.0 == Timestamp(0) {
@@ -150,7 +155,10 @@ impl ReadView {
         }
         let ends = ends?;
         // The next scan must find the returned entries again unless they have been removed.
-        expiries.found(scan.keys.iter().chain(&ends).min().cloned().unwrap_or(start));
+        let next = scan.keys.iter().chain(&ends).min().unwrap_or(&start);
+        let stalled_scans = if *next == start { stalled_scans + u32::from(scan.is_cut_short()) } else { 0 };
+        expiries.stalled_scans.store(stalled_scans, Ordering::Relaxed);
+        expiries.found(next.clone());
         let oldest = scan.keys.iter().map(|(expires, _)| *expires).min();
         if oldest.is_some() || !scan.is_cut_short() {
             *expiries.overdue_since.lock() = oldest;

@@ -152,6 +152,20 @@ async fn expiry_scans_do_not_follow_the_keys_that_a_neighbour_writes_after_the_s
 }
 
 #[tokio::test]
+async fn an_expired_key_that_stays_does_not_hide_later_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, child) = neighbour_of_sessions(dir.path()).await;
+    reply_to(&child, &batch(1, at(START_MS + 1000), &[put_until(b"locked")]));
+    reply_to(&child, &batch(2, at(START_MS + 2 * SESSION_TTL), &[put_until(b"price")]));
+    let view = engine.view(CHILD).unwrap();
+    let scans = [(); 5].map(|()| view.expired(at(START_MS + 3 * SESSION_TTL), 100, usize::MAX).unwrap());
+    assert_eq!(
+        scans.map(|scan| (scan.passed, scan.keys.len())),
+        [(1600, 1), (1600, 1), (3200, 1), (SESSIONS, 2), (SESSIONS, 2)]
+    );
+}
+
+#[tokio::test]
 async fn an_expiry_scan_passes_no_tombstones_that_are_not_due() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = replica(dir.path(), Duration::ZERO);
