@@ -250,14 +250,14 @@ impl ReadView {
     pub(crate) fn leased(&self) -> Result<Vec<(Bytes, Lifetime)>, DataError> {
         let snapshot = self.snapshot()?;
         let mut leased = Vec::new();
-        for extent in self.areas().extents() {
-            let start = keys::meta_expiry(extent, LEASED, &[]);
-            let mut marks = self.store().scan_at(&snapshot, Table::Meta, &start, RowKind::Expiries.end(extent.0));
+        // The entries have one timestamp, so they are in key order, and those of other shards lie outside the bounds.
+        for (extent, range) in self.areas().within(self.range()) {
+            let mark_of = |key: &[u8]| keys::meta_expiry(extent, LEASED, key);
+            let end = if range.end().is_empty() { RowKind::Expiries.end(extent.0) } else { mark_of(range.end()) };
+            let mut marks = self.store().scan_at(&snapshot, Table::Meta, &mark_of(range.start()), end);
             while let Some((mark, _)) = marks.row()? {
                 let (_, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("key in the expiry index"))?;
-                if self.range().contains(key) && self.areas().of(key) == extent {
-                    leased.push((Bytes::copy_from_slice(key), self.ends_by_lease(&snapshot, key)?));
-                }
+                leased.push((Bytes::copy_from_slice(key), self.ends_by_lease(&snapshot, key)?));
                 marks.advance();
             }
         }

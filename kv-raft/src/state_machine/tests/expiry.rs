@@ -8,7 +8,7 @@ use super::split::{CHILD, order, split};
 use super::*;
 use crate::admin_command::AdminCommand;
 use crate::command::Lifetime;
-use crate::data_engine::DataError;
+use crate::data_engine::{DataError, thread_disk_reads};
 
 /// How long the keys of a test live, in milliseconds.
 const TTL: u64 = 100;
@@ -231,4 +231,26 @@ async fn leased_keys_survive_a_restart_and_a_renewal_emits_no_change() {
         [(b"l", after.ends), (b"x", Lifetime::With(lease)), (b"y", ended)]
             .map(|(key, ends)| (Bytes::from_static(key), ends))
     );
+}
+
+#[tokio::test]
+async fn loading_leased_keys_reads_none_of_a_neighbour() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut parent) = replica(dir.path(), Duration::ZERO);
+    apply(&mut parent, &[membership(1, &[1, 2, 3])]).await;
+    // Their index entries fill about 50 blocks.
+    let mut keys: Vec<_> = (0..2000).map(|number| format!("k{number:04}{}", "-".repeat(200)).into_bytes()).collect();
+    keys.push(b"l".to_vec());
+    let puts: Vec<_> = keys.iter().map(|key| ends_so(key, Expiry::With(LeaseId(7)))).collect();
+    reply_to(&parent, &batch(2, at(START_MS), &puts));
+    apply(&mut parent, &[split(3, b"l", 0)]).await;
+    engine.flush_now().unwrap();
+    engine.limit_caches(0);
+    engine.limit_caches(100);
+    let leased = |shard| engine.view(shard).unwrap().leased().unwrap();
+    let before = thread_disk_reads();
+    assert_eq!(leased(CHILD), [(Bytes::from_static(b"l"), Lifetime::With(LeaseId(7)))]);
+    let blocks = thread_disk_reads() - before;
+    assert!(blocks < 20, "{blocks} blocks");
+    assert_eq!(leased(SHARD).len(), 2000);
 }
