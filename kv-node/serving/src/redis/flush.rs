@@ -10,6 +10,7 @@
 //! Not here: FLUSHDB in a transaction or script (kv-values, `db::scan`).
 
 use std::slice;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -49,10 +50,14 @@ enum Phase {
 }
 
 impl Redis {
-    /// Returns the steps of a flush that was admitted as `job`. There are none if all keys must be deleted by name.
-    pub(super) fn flush_steps(&self, database: u32, job: &Job) -> BoxStream<'static, Result<FlushStep, ServiceError>> {
-        let Some(database) = self.open_for_flush(database, job) else { return stream::empty().boxed() };
-        let next = move |phase| step(Database { until: Instant::now() + COMMAND_TIMEOUT, ..database.clone() }, phase);
+    /// Returns the steps of a flush that was admitted as `job`. They end as soon as keys must be deleted by name.
+    pub(super) fn flush_steps(
+        self: Arc<Self>,
+        database: u32,
+        job: Job,
+    ) -> BoxStream<'static, Result<FlushStep, ServiceError>> {
+        // Auditing, notifications or a retention may be turned on between two steps.
+        let next = move |phase| step(self.open_for_flush(database, &job), phase);
         stream::try_unfold(Phase::LargeValues { from: None }, next).boxed()
     }
 
@@ -69,12 +74,13 @@ impl Redis {
         if needs_names || space.keeps_history || shared.host.context().level() < REDIS_FLUSH {
             return None;
         }
-        let database = self.databases.open_space(keyspace(database), space, Instant::now()).ok()?;
+        let database = self.databases.open_space(keyspace(database), space, Instant::now() + COMMAND_TIMEOUT).ok()?;
         Some(Database { uses_disk_reserve: true, ..database })
     }
 }
 
-async fn step(database: Database, phase: Phase) -> Result<Option<(FlushStep, Phase)>, ServiceError> {
+async fn step(database: Option<Database>, phase: Phase) -> Result<Option<(FlushStep, Phase)>, ServiceError> {
+    let Some(database) = database else { return Ok(None) };
     match phase {
         Phase::LargeValues { from } => list_large_values(&database, from.as_ref()).await.map(Some),
         Phase::Heads { from, last_commit } => delete_heads(&database, from.as_ref(), last_commit).await.map(Some),

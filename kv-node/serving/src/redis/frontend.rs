@@ -156,7 +156,7 @@ impl Node for NodeAdapter {
     }
 
     fn flush_steps(&self, database: u32, admitted: &Job) -> BoxStream<'static, Result<FlushStep, ServiceError>> {
-        self.redis.flush_steps(database, admitted)
+        Arc::clone(&self.redis).flush_steps(database, admitted.clone())
     }
 
     fn changes(&self, database: u32, key: &Bytes) -> BoxStream<'static, ()> {
