@@ -26,6 +26,8 @@ const CACHE_TTLS_MAX: u64 = 10;
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 /// The number of keys sampled to estimate how many have a TTL, and its mean.
 const SAMPLE_KEYS: usize = 100;
+/// A page of SCAN may be short or empty, so a sample may need several.
+const SAMPLE_PAGES_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DatabaseSize {
@@ -89,16 +91,23 @@ async fn count_all(
     }
 }
 
+/// Returns `None` if the database cannot be read now, in which case its previous size remains.
 async fn count(node: &dyn Node, database: u32, local: Option<LocalCount>) -> Option<DatabaseSize> {
     let alone = ShardQueueId::new(database, QueueShard::Unqueued);
     let keys = match local {
-        Some(local) => local.await,
-        None => number(ask(node, alone, vec!["DBSIZE".into()]).await),
+        Some(local) => local.await?,
+        None => number(ask(node, alone, vec!["DBSIZE".into()]).await)?,
     };
-    let Some(keys) = keys.filter(|keys| *keys > 0) else { return Some(DatabaseSize::default()) };
-    let scan = vec!["SCAN".into(), "0".into(), "COUNT".into(), SAMPLE_KEYS.to_string().into()];
-    let (_, mut sample) = page(ask(node, alone, scan).await?)?;
-    sample.truncate(SAMPLE_KEYS);
+    if keys == 0 {
+        return Some(DatabaseSize::default());
+    }
+    let (mut cursor, mut sample) = (Bytes::from("0"), Vec::new());
+    for _ in 0..SAMPLE_PAGES_MAX {
+        let scan = vec!["SCAN".into(), cursor, "COUNT".into(), SAMPLE_KEYS.to_string().into()];
+        let found = page(ask(node, alone, scan).await?)?;
+        let Some(next) = extend_sample(&mut sample, found) else { break };
+        cursor = next;
+    }
     let asked =
         sample.iter().map(|key| ask(node, node.queue_id(database, Slot::of(key)), vec!["PTTL".into(), key.clone()]));
     let ttls: Vec<u64> = join_all(asked).await.into_iter().filter_map(number).collect();
@@ -106,6 +115,13 @@ async fn count(node: &dyn Node, database: u32, local: Option<LocalCount>) -> Opt
     let sum = ttls.iter().copied().fold(0, u64::saturating_add);
     let share = keys.saturating_mul(expiring) / sample.len().max(1) as u64;
     Some(DatabaseSize { keys, expiring: share, mean_ttl_ms: sum / expiring.max(1) })
+}
+
+/// Adds a page of SCAN to a sample. Returns the cursor of the next page if the sample needs it.
+fn extend_sample(sample: &mut Vec<Bytes>, (next, keys): (Bytes, Vec<Bytes>)) -> Option<Bytes> {
+    sample.extend(keys);
+    sample.truncate(SAMPLE_KEYS);
+    (next != "0" && sample.len() < SAMPLE_KEYS).then_some(next)
 }
 
 /// Runs a command with the node's own permissions.
@@ -127,4 +143,19 @@ pub(crate) fn page(reply: Reply) -> Option<(Bytes, Vec<Bytes>)> {
         cursor,
         keys.into_iter().filter_map(|key| if let Reply::Bulk(key) = key { Some(key) } else { None }).collect(),
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sample_continues_after_a_short_page_until_it_is_full_or_the_scan_ends() {
+        let mut sample = Vec::new();
+        let mut add = |next: &'static str, keys| extend_sample(&mut sample, (next.into(), vec![Bytes::new(); keys]));
+        assert_eq!(add("7", 0), Some(Bytes::from("7")));
+        assert_eq!(add("0", 1), None);
+        assert_eq!(add("9", SAMPLE_KEYS), None);
+        assert_eq!(sample.len(), SAMPLE_KEYS);
+    }
 }

@@ -1,5 +1,7 @@
 //! The counters and latencies of INFO.
 
+use kv_proto::errors::ServiceError;
+
 use super::*;
 
 #[tokio::test]
@@ -18,6 +20,19 @@ async fn lookups_count_on_the_clients_node_whichever_way_a_command_runs() {
     until(async || client.ask("INFO keyspace").await.contains("db0:keys=2")).await;
     client.check("INFO stats", "..keyspace_hits:3\r\nkeyspace_misses:3\r..").await;
     other.check("INFO stats", "..keyspace_hits:0\r\nkeyspace_misses:0\r..").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_database_that_cannot_be_counted_keeps_its_previous_size() {
+    let cluster = Cluster::new();
+    let mut client = cluster.client(1);
+    client.check("MSET a 1 b 1", "OK").await;
+    until(async || client.ask("INFO keyspace").await.contains("db0:keys=2")).await;
+    cluster.world.state.lock().failure = Some(ServiceError::invalid("request", "fails in this test"));
+    // The cached counts expire.
+    sleep(Duration::from_secs(11)).await;
+    client.check("INFO keyspace", "..db0:keys=2,..").await;
+    assert!(cluster.world.state.lock().failure.is_none(), "no count was attempted");
 }
 
 #[tokio::test]
