@@ -80,6 +80,9 @@ pub const LEASE_PREFIX: &str = "lease:";
 pub const LOCK_PREFIX: &str = "lock:{";
 /// The key prefix of consumer groups. The group's name follows.
 pub const CONSUMER_PREFIX: &str = "consumer:{";
+
+/// The end of the key of a consumer group's first position. Applications are far likelier to use the key of its definition.
+pub const FIRST_PART_SUFFIX: &str = "}:part:0";
 /// The hexadecimal digits of a lease's id.
 const LEASE_DIGITS: usize = 16;
 /// The keyspace of the catalog: a range keyspace named "system", not writable through `kv.v1`.

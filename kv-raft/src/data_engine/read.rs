@@ -109,6 +109,12 @@ impl ReadView {
         Self { fills_cache: false, ..self }
     }
 
+    /// Returns false if no row of this node is large enough for a blob file.
+    #[must_use]
+    pub fn may_have_large_rows(&self) -> bool {
+        self.store().may_have_large_rows()
+    }
+
     /// Makes scans leave the write buffer as it is, so that they may miss recent writes and deletions. For a background
     /// search for hints, which would otherwise keep the buffer from combining writes and cut sorted runs short.
     #[must_use]

@@ -35,9 +35,9 @@ use super::leased::LeaseIndex;
 use super::mvcc::pinned_snapshots::PinnedSnapshots;
 use super::observed_writes::WriteObservers;
 use super::options::Table;
-use super::redis_writes::{RedisWrites, WrittenKinds};
 use super::row_cache::CacheGate;
 use super::rows::{self, AppliedRow, BirthRow, LogIdRow, MembershipRow, RecordRow, SplitEntryRow, damaged};
+use super::searched_rows::{SearchedRows, WrittenKinds};
 use super::session_clock::SessionClock;
 use super::store::Store;
 use super::txn::locks::Locks;
@@ -184,7 +184,7 @@ pub(crate) struct LocalReplicaState {
     pub(crate) locks: Arc<Locks>,
     pub(crate) absences: Absences,
     pub(crate) observers: WriteObservers,
-    pub(crate) redis_writes: RedisWrites,
+    pub(crate) searched_rows: SearchedRows,
     /// The last log index whose rows may be readable. That is slightly before their progress is published.
     pub(crate) readable_index: AtomicU64,
     /// Applied changes that are not yet in RocksDB.
@@ -227,7 +227,7 @@ impl LocalReplicaState {
             locks: Arc::default(),
             absences: Absences::default(),
             observers: WriteObservers::default(),
-            redis_writes: RedisWrites::new(),
+            searched_rows: SearchedRows::new(),
             readable_index: AtomicU64::new(0),
             write_buffer: WriteBuffer::default(),
             deletions: AtomicU64::new(0),
@@ -367,7 +367,7 @@ impl LocalReplicaState {
         absences.forget_all();
         self.observers.record_unknown();
         self.publish(progress);
-        self.redis_writes.record(WrittenKinds::ALL);
+        self.searched_rows.record(WrittenKinds::ALL);
     }
 
     /// Takes the superseded progress values. Call it before a flush, and drop the result afterwards.

@@ -34,7 +34,7 @@ use tokio::sync::oneshot;
 
 use super::confirm::SlowVoters;
 use super::{ReadError, Replica};
-use crate::data_engine::{DataError, ReadView, RedisRowVersions};
+use crate::data_engine::{DataError, ReadView, SearchedRowVersions};
 use crate::failpoint;
 use crate::metrics::Stage;
 use crate::transport;
@@ -432,10 +432,10 @@ impl Replica {
         self.context.data.replica_state(self.shard).map_or(Timestamp(0), |held| held.last_commit())
     }
 
-    /// Returns the versions of the rows that the searches of a Redis database look for, or 0 if the replica was destroyed.
+    /// Returns the versions of the rows that background searches look for, or 0 if the replica was destroyed.
     #[must_use]
-    pub fn redis_row_versions(&self) -> RedisRowVersions {
-        self.context.data.replica_state(self.shard).map(|held| held.redis_writes.versions()).unwrap_or_default()
+    pub fn searched_row_versions(&self) -> SearchedRowVersions {
+        self.context.data.replica_state(self.shard).map(|held| held.searched_rows.versions()).unwrap_or_default()
     }
 
     pub(super) fn view(&self) -> Result<ReadView, ReadError> {

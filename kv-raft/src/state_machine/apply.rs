@@ -403,7 +403,8 @@ impl Core {
         let watch_position = progress.watch_position();
         let (revisions, mut deleted_ranges) = etcd.map(EtcdWriter::into_results).unwrap_or_default();
         let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends, commits_staged, revisions));
-        let written_kinds = WrittenKinds::of(&changed.latest);
+        let written_kinds =
+            if deleted_ranges.is_empty() { WrittenKinds::of(&changed.latest) } else { WrittenKinds::ALL };
         let absences = replica_state.absences.lock();
         absences.forget(store.absences(), changed.put_keys().chain(deleted_keys));
         if deleted_ranges.is_empty() {
@@ -427,7 +428,7 @@ impl Core {
         };
         replica_state.publish(progress);
         drop(absences);
-        replica_state.redis_writes.record(written_kinds);
+        replica_state.searched_rows.record(written_kinds);
         if values.has_omitted() || !deleted_ranges.is_empty() {
             replica_state.change_buffer.restart(&replica_state.progress());
         } else if let Some(noted) = followed {

@@ -1,7 +1,7 @@
 //! Finds the consumer groups in the shards that this node leads.
 //!
-//! Invariants: a search reads only the keys of the local replica, with one seek per occupied hash slot; a shard that has
-//! not changed is not searched again; long searches take a hundredth of one thread's time.
+//! Invariants: a search reads only the keys of the local replica, with one seek per occupied hash slot; a shard is
+//! searched again only after it has written a group's first position; long searches take a hundredth of one thread's time.
 //!
 //! Not here: whether the keys that were found hold a valid group (kv-client).
 
@@ -12,12 +12,11 @@ use bytes::Bytes;
 use kv_node_base::time::now_ms;
 use kv_node_catalog::view::{layout, serves};
 use kv_node_state::node::NodeShared;
-use kv_proto::ids::{CONSUMER_PREFIX, KeyspaceId, SYSTEM_SHARD, ShardId};
+use kv_proto::ids::{CONSUMER_PREFIX, FIRST_PART_SUFFIX, KeyspaceId, SYSTEM_SHARD, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
 use kv_proto::pb::admin::v1::{Keyspace, LinkRole};
 use kv_proto::slot::Slot;
-use kv_proto::timestamp::Timestamp;
 use kv_raft::blocking::spawn_blocking;
 use kv_raft::data_engine::{ReadView, ScanAction, ScanSpec};
 use kv_raft::replica::{ReadMode, Replica};
@@ -52,9 +51,6 @@ const NAME_BYTES_MAX: usize = 255;
 /// The node's status names this many keyspaces with groups that are not monitored.
 const UNMONITORED_KEYSPACES_MAX: usize = 16;
 
-/// The end of the key of a group's first position. Applications are far likelier to use the key of its definition.
-const FIRST_PART_SUFFIX: &str = "}:part:0";
-
 /// Identifies a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Group {
@@ -66,8 +62,8 @@ pub(super) struct Group {
 
 /// The last search of a shard.
 struct Search {
-    /// The shard's last commit and range at that time; `None` before the first search.
-    covered: Option<(Timestamp, KeyRange)>,
+    /// The version of the shard's first positions, and its range, at that time; `None` before the first search.
+    covered: Option<(u64, KeyRange)>,
     at: Instant,
     found: GroupNames,
 }
@@ -132,7 +128,7 @@ pub(super) async fn run(shared: &NodeShared, found: watch::Sender<BTreeSet<Group
                 found: GroupNames::default(),
             });
             let commit = replica.last_commit();
-            let covered = Some((commit, shard.range.clone()));
+            let covered = Some((replica.searched_row_versions().consumer_positions, shard.range.clone()));
             let quiet_for = Duration::from_millis(now_ms().saturating_sub(commit.millis()));
             let is_due =
                 quiet_for >= QUIET_PERIOD.min(shared.started.elapsed()) || search.at.elapsed() >= BUSY_INTERVAL;

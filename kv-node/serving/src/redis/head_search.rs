@@ -22,7 +22,7 @@ use kv_proto::keys::{self, Layout, SLOT_PREFIX_BYTES};
 use kv_proto::redis_rows::HEADS_END;
 use kv_proto::slot::Slot;
 use kv_proto::timestamp::Timestamp;
-use kv_raft::data_engine::{DataError, ReadView, ScanAction, ScanEntry, ScanSpec, ScanWork};
+use kv_raft::data_engine::{DataError, ReadView, ScanAction, ScanEntry, ScanPage, ScanSpec, ScanWork};
 use kv_raft::replica::ReadMode;
 use kv_values::deadlines::HeadDeadlines;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -157,7 +157,7 @@ impl Redis {
         // A replica cannot tell the type of an encrypted head.
         let is_plain = matches!(self.shared().cipher_for(space), Ok(None));
         let last_commit = replica.last_commit();
-        let heads_version = if is_plain { replica.redis_row_versions().typed_heads } else { last_commit.0 };
+        let heads_version = if is_plain { replica.searched_row_versions().typed_heads } else { last_commit.0 };
         ReplicaFacts { is_leader: replica.is_leader(), last_commit, heads_version }
     }
 
@@ -201,7 +201,7 @@ fn scan_spec(range: KeyRange, keys_only: bool) -> ScanSpec {
 }
 
 /// Reads the small heads among the next rows. A scan of values cannot skip single values, so a scan of keys first finds
-/// the runs of small heads.
+/// the runs of small heads, unless all rows are small.
 fn read_heads(
     view: ReadView,
     keyspace: KeyspaceId,
@@ -210,7 +210,12 @@ fn read_heads(
 ) -> Result<Step, DataError> {
     let Some(rest) = KeyRange::new(from, Bytes::new()) else { return Ok(Step { heads: Vec::new(), next: None }) };
     let mut runs = Runs::new(keyspace);
-    let next = view.scan_some(&scan_spec(rest, true), &mut |key, work| runs.visit(key, work))?.next;
+    let needs_runs = view.may_have_large_rows();
+    let mut visit = |key: &Bytes, work| match runs.visit(key, work) {
+        ScanAction::Leave if !needs_runs => ScanAction::Take,
+        action => action,
+    };
+    let ScanPage { entries, next, .. } = view.scan_some(&scan_spec(rest, needs_runs), &mut visit)?;
     runs.close(next.clone().unwrap_or_default());
     let view = view.without_recent_writes();
     let deadlines = |ScanEntry { key, versioned }| {
@@ -222,6 +227,9 @@ fn read_heads(
         };
         Some((HeadDeadlines::of(&key, &value, expires)?, versioned.commit.0))
     };
+    if !needs_runs {
+        return Ok(Step { heads: entries.into_iter().filter_map(deadlines).collect(), next });
+    }
     let mut heads = Vec::new();
     for range in runs.ranges {
         let page = view.scan(&scan_spec(range, false))?;

@@ -24,7 +24,7 @@ use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
 use kv_proto::redis_rows::{self, ValueId, holds_redis_rows};
 use kv_proto::slot::{SLOTS, Slot};
 use kv_proto::timestamp::Timestamp;
-use kv_raft::data_engine::RedisRowVersions;
+use kv_raft::data_engine::SearchedRowVersions;
 use kv_values::rows::keyspace;
 use kv_values::sweep::{
     LinkedValues, LiveHead, OrphanSearch, ROWS_AT_ONCE, collect, free_expired, garbage_keys, search_orphans,
@@ -110,7 +110,7 @@ struct LedShard {
     keyspace: String,
     slots: RangeInclusive<Slot>,
     commits: Commits,
-    versions: RedisRowVersions,
+    versions: SearchedRowVersions,
 }
 
 /// Returns the slots of which a shard holds at least a part.
@@ -260,7 +260,7 @@ impl Redis {
             for (replica, info) in local {
                 let Some(slots) = slots_of(&info).filter(|_| replica.is_leader()) else { continue };
                 let commits = Commits { shard: replica.last_commit(), database };
-                let versions = replica.redis_row_versions();
+                let versions = replica.searched_row_versions();
                 led.insert(info.id(), LedShard { keyspace: keyspace.name.clone(), slots, commits, versions });
             }
         }

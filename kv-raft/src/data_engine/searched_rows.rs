@@ -1,14 +1,15 @@
-//! Tells the background searches of a Redis database whether a replica has written the kind of row that they look for.
+//! Tells background searches whether a replica has written the kind of row that they look for.
 //!
 //! A search visits all slots or all keys of a shard, and most writes cannot change its result.
 //!
 //! Invariants: a version changes after such a write has become readable, so a search that reads the version first misses
 //! no row. Versions start at random, so that those of a reopened replica differ too.
 //!
-//! Not here: the searches (kv-node, `redis::sweep` and `redis::head_search`).
+//! Not here: the searches (kv-node, `redis::sweep`, `redis::head_search` and `consumers::search`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kv_proto::ids::FIRST_PART_SUFFIX;
 use kv_proto::keys::SLOT_PREFIX_BYTES;
 use kv_proto::redis_rows::{Sort, TYPED};
 
@@ -17,13 +18,15 @@ use super::{keys, rows};
 
 /// For each kind of row, a number that changes whenever a replica writes such a row, and may change at other times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RedisRowVersions {
+pub struct SearchedRowVersions {
     /// Puts and deletions of garbage rows.
     pub garbage: u64,
     /// Puts and deletions of owner rows.
     pub owners: u64,
     /// Puts of heads that are not plain strings. It does not cover encrypted values.
     pub typed_heads: u64,
+    /// Puts and deletions of the first position of a consumer group.
+    pub consumer_positions: u64,
 }
 
 /// The kinds of rows that one chunk writes.
@@ -32,13 +35,14 @@ pub(crate) struct WrittenKinds {
     garbage: bool,
     owners: bool,
     typed_heads: bool,
+    consumer_positions: bool,
 }
 
 impl WrittenKinds {
     /// Stands for a change that does not name its keys.
-    pub(super) const ALL: Self = Self { garbage: true, owners: true, typed_heads: true };
+    pub(crate) const ALL: Self = Self { garbage: true, owners: true, typed_heads: true, consumer_positions: true };
 
-    /// Classifies rows. The result means nothing outside a Redis database.
+    /// Classifies rows. The kinds of Redis rows mean nothing outside a Redis database.
     pub(crate) fn of(written: &[LatestRow]) -> Self {
         let mut kinds = Self::default();
         for row in written {
@@ -46,6 +50,7 @@ impl WrittenKinds {
             kinds.garbage |= Sort::Garbage.matches(key);
             kinds.owners |= Sort::Owner.matches(key);
             kinds.typed_heads |= row.row().is_some_and(may_be_typed);
+            kinds.consumer_positions |= row.key().ends_with(FIRST_PART_SUFFIX.as_bytes());
         }
         kinds
     }
@@ -57,34 +62,40 @@ fn may_be_typed(row: &[u8]) -> bool {
 }
 
 /// The versions of one replica.
-pub(crate) struct RedisWrites {
+pub(crate) struct SearchedRows {
     garbage: AtomicU64,
     owners: AtomicU64,
     typed_heads: AtomicU64,
+    consumer_positions: AtomicU64,
 }
 
-impl RedisWrites {
+impl SearchedRows {
     pub(super) fn new() -> Self {
         let first = rand::random();
-        Self { garbage: AtomicU64::new(first), owners: AtomicU64::new(first), typed_heads: AtomicU64::new(first) }
+        let [garbage, owners, typed_heads, consumer_positions] = [first; 4].map(AtomicU64::new);
+        Self { garbage, owners, typed_heads, consumer_positions }
     }
 
     /// Call it after the rows have become readable.
-    pub(crate) fn record(&self, WrittenKinds { garbage, owners, typed_heads }: WrittenKinds) {
-        for (version, is_written) in
-            [(&self.garbage, garbage), (&self.owners, owners), (&self.typed_heads, typed_heads)]
-        {
+    pub(crate) fn record(&self, WrittenKinds { garbage, owners, typed_heads, consumer_positions }: WrittenKinds) {
+        for (version, is_written) in [
+            (&self.garbage, garbage),
+            (&self.owners, owners),
+            (&self.typed_heads, typed_heads),
+            (&self.consumer_positions, consumer_positions),
+        ] {
             if is_written {
                 version.fetch_add(1, Ordering::Release);
             }
         }
     }
 
-    pub(crate) fn versions(&self) -> RedisRowVersions {
-        RedisRowVersions {
+    pub(crate) fn versions(&self) -> SearchedRowVersions {
+        SearchedRowVersions {
             garbage: self.garbage.load(Ordering::Acquire),
             owners: self.owners.load(Ordering::Acquire),
             typed_heads: self.typed_heads.load(Ordering::Acquire),
+            consumer_positions: self.consumer_positions.load(Ordering::Acquire),
         }
     }
 }
