@@ -12,8 +12,8 @@ pub(super) const MEASURED: [NodeFactor; 5] = [
     NodeFactor { client: ClientKind::SharedClient, on_twelve: 1.5 },
     NodeFactor { client: ClientKind::ClientPerNode, on_twelve: 3.0 },
     NodeFactor { client: ClientKind::Unary, on_twelve: 1.5 },
-    NodeFactor { client: ClientKind::Redis, on_twelve: 2.8 },
-    NodeFactor { client: ClientKind::RedisToLeader, on_twelve: 1.0 },
+    NodeFactor { client: ClientKind::Redis, on_twelve: 2.1 },
+    NodeFactor { client: ClientKind::RedisToLeader, on_twelve: 1.2 },
 ];
 
 const BASELINE_NODES: usize = 3;
