@@ -100,7 +100,10 @@ async fn a_node_with_a_new_volume_and_address_has_rejoined_only_once_it_votes_in
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_on_the_wrong_port_neither_rejoins_nor_leads() -> Result<()> {
     let mut cluster = start().await?;
-    for number in NUMBERS {
+    // Node 2 votes for node 1 only if its own log is not longer.
+    cluster.node_mut(2).kill().await?;
+    wait::until("a write without node 2", HANG_TIMEOUT, || cluster.write(1)).await?;
+    for number in [3, 1] {
         cluster.node_mut(number).kill().await?;
     }
     cluster.node_mut(1).move_to(Some([free_port()?, free_port()?]))?;
