@@ -211,9 +211,9 @@ fn read_heads(
     let Some(rest) = KeyRange::new(from, Bytes::new()) else { return Ok(Step { heads: Vec::new(), next: None }) };
     let mut runs = Runs::new(keyspace);
     let needs_runs = view.may_have_large_rows();
-    let mut visit = |key: &Bytes, work| match runs.visit(key, work) {
-        ScanAction::Leave if !needs_runs => ScanAction::Take,
-        action => action,
+    let mut visit = |key: &Bytes, work| {
+        let action = runs.visit(key, work);
+        if !needs_runs && matches!(action, ScanAction::Leave) { ScanAction::Take } else { action }
     };
     let ScanPage { entries, next, .. } = view.scan_some(&scan_spec(rest, needs_runs), &mut visit)?;
     runs.close(next.clone().unwrap_or_default());
