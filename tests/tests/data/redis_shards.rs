@@ -13,7 +13,7 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
 use redis::{Commands as _, Connection};
-use tokio::task::block_in_place;
+use tokio::task::{JoinSet, block_in_place};
 
 fn connect(address: &str) -> Result<Connection> {
     let connection = redis::Client::open(format!("redis://{address}"))?.get_connection()?;
@@ -138,7 +138,8 @@ async fn a_steady_stream_of_transactions_does_not_hold_up_a_split() -> Result<()
     run_clients(&addresses, 1, |_, connection| Ok(connection.mset(&keys)?))?;
     let (mut admin, is_split) = (cluster.admin().await?, Arc::new(AtomicBool::new(false)));
     let shards = admin.shard_ids("redis0").await?;
-    let splits = tokio::spawn({
+    let mut splits = JoinSet::new();
+    splits.spawn({
         let is_split = Arc::clone(&is_split);
         async move {
             let mut result = Ok(());
@@ -156,7 +157,7 @@ async fn a_steady_stream_of_transactions_does_not_hold_up_a_split() -> Result<()
         }
         Ok(())
     })?;
-    splits.await??;
+    splits.join_all().await.into_iter().collect::<Result<()>>()?;
     cluster.finish().await
 }
 
