@@ -12,7 +12,7 @@
 //! Keys include their extent. Merges and Raft snapshots bring their rows in a new extent, and a replica never regains
 //! the keys that it has given up in an old one, so neither needs to change the ranges.
 //!
-//! Invariants: RocksDB has no row in a known range at any moment, because a write cuts the ranges before it begins; a
+//! Invariants: RocksDB never has a row in a known range, because each write removes its keys from the ranges first; a
 //! scan takes its snapshot and the known ranges under one lock.
 //!
 //! Not here: finding and skipping the ranges (`scan_cursor`); range tombstones (`state_machine::range_deletion`).

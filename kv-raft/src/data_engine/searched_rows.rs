@@ -1,4 +1,4 @@
-//! Tells background searches whether a replica has written the kind of row that they look for.
+//! Tracks a version for each kind of row that background searches scan for, so that they can skip unchanged replicas.
 //!
 //! A search visits all slots or all keys of a shard, and most writes cannot change its result.
 //!

@@ -195,7 +195,7 @@ impl Locks {
         self.count.store(0, Ordering::Release);
     }
 
-    /// Returns a counter that marks the present moment for [`Locks::held_since`].
+    /// Returns the current count of removals, to pass to [`Locks::held_since`] later.
     pub(crate) fn removals(&self) -> u64 {
         self.table.read().removals
     }
