@@ -28,6 +28,7 @@ use crate::execute::{Deadline, Kind, Operation, RoutedResponse, Target};
 use crate::routes::Routes;
 use crate::scope::Scope;
 use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::pipeline_reply::Response;
 
 /// The default page size: small enough for a quick response, and large enough to amortise the round trip.
 const PAGE_SIZE: usize = 1000;
@@ -60,6 +61,7 @@ pub struct Scan {
     page_size: usize,
     page_bytes: Option<u32>,
     keys_only: bool,
+    user_keys_only: bool,
     reverse: bool,
     consistency: Consistency,
     timeout: Option<Duration>,
@@ -108,6 +110,7 @@ impl Scan {
             page_size: PAGE_SIZE,
             page_bytes: None,
             keys_only: false,
+            user_keys_only: false,
             reverse: false,
             consistency: Consistency::default(),
             timeout: None,
@@ -179,6 +182,13 @@ impl Scan {
     /// Leaves the values out.
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
+        self
+    }
+
+    /// Omits the internal rows of leases, locks, consumer groups and replication, also from a count. Fails with
+    /// `REFUSED` if a node is too old to omit them.
+    pub fn user_keys_only(mut self) -> Self {
+        self.user_keys_only = true;
         self
     }
 
@@ -369,6 +379,7 @@ impl Scan {
             count_only: false,
             page_bytes: self.page_bytes,
             route_key: None,
+            user_keys_only: self.user_keys_only,
         }
     }
 
@@ -385,14 +396,23 @@ impl Scan {
     async fn send_to_any_node(&self, request: pb::ScanRequest) -> Result<pb::ScanResponse> {
         let (start, _) = self.bounds.ends();
         let answer = self.send(request, Target::Near(&start), self.scope.deadline(self.timeout)).await?;
-        super::response!(answer.response, Scan)
+        self.confirmed(answer.response)
+    }
+
+    /// Returns a page, unless its node has ignored an option that the client cannot apply itself.
+    fn confirmed(&self, response: Response) -> Result<pb::ScanResponse> {
+        let page = super::response!(response, Scan)?;
+        if self.reverse && !page.reverse {
+            return Err(Error::foreseen(super::unsupported("scan in reverse")));
+        }
+        if self.user_keys_only && !page.user_keys_only {
+            return Err(Error::foreseen(super::unsupported("omit internal rows")));
+        }
+        Ok(page)
     }
 
     async fn read_reverse(&self, ScanPosition { position, resume }: ScanPosition) -> Result<Read> {
         let page = self.send_to_any_node(self.request(resume)).await?;
-        if !page.reverse {
-            return Err(Error::foreseen(super::unsupported("scan in reverse")));
-        }
         let next = (!page.cursor.is_empty()).then_some(ScanPosition { position, resume: page.cursor });
         Ok(Read { entries: page.entries, next })
     }
@@ -407,7 +427,7 @@ impl Scan {
         let route_key = Some(resume_at.position.clone());
         let request = pb::ScanRequest { route_key, ..self.request(resume_at.resume.clone()) };
         let answer = self.send(request, Target::Position(&resume_at.position), deadline).await?;
-        let response = super::response!(answer.response, Scan)?;
+        let response = self.confirmed(answer.response)?;
         let mut entries = response.entries;
         let routes = scope.known_routes(deadline).await?;
         let is_over = keep_part(&mut entries, part, &resume_at.position, |key| {
