@@ -10,6 +10,7 @@ import itertools
 import json
 import os
 import subprocess
+import tempfile
 import threading
 import unittest
 from collections.abc import Callable
@@ -20,8 +21,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from nodes import BINARIES, WAIT_SECONDS, Node, cluster, kvctl
-from ports import grpc_port
+from nodes import BINARIES, WAIT_SECONDS, Node, await_catalog, cluster, kvctl
+from ports import grpc_port, http_port
 from tiers import HANG_SECONDS, choose
 
 Json = dict[str, Any]
@@ -35,6 +36,8 @@ PROGRAMS: dict[str, list[str | Path]] = {
     "go": [BUILT / "go/driver"],
     "java": [BUILT / "java/driver"],
 }
+COOKBOOKS = {language: BUILT / language / "cookbook" for language in ("python", "typescript", "go", "java")}
+COOKBOOKS["rust"] = BINARIES / "examples/cookbook"
 CHOSEN = os.environ.get("KV_CLIENTS", ",".join(PROGRAMS)).split(",")
 # A range keyspace that is split at "m" and retains old versions.
 ORDERED = "ordered"
@@ -163,6 +166,34 @@ def nodes() -> list[Node]:
     if not shared_nodes:
         share(cleanup.enter_context(cluster()))
     return shared_nodes
+
+
+def start_dev_node(host: str) -> Node:
+    directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-")))
+    arguments = ["--dev", f"--listen={host}:{grpc_port()}", f"--http-listen={host}:{http_port()}"]
+    node = Node(
+        host, directory, [*arguments, f"--redis-listen={host}:0"], {}, [f"http://{host}:{http_port()}/readyz"], 30
+    )
+    cleanup.callback(node.kill)
+    node.start()
+    node.await_probes()
+    return node
+
+
+def fresh_name() -> str:
+    return fresh("test-").removesuffix("/")
+
+
+def create_keyspace(*options: str, name: str = "") -> str:
+    """Creates a keyspace in the shared cluster, with options of kvctl. Returns its name once all nodes know it."""
+    name = name or fresh_name()
+    kvctl(nodes(), "keyspace", "create", name, *options)
+    await_catalog(nodes())
+    return name
+
+
+def delete_keyspace(name: str) -> None:
+    kvctl(nodes(), "keyspace", "delete", name, "--yes")
 
 
 def endpoints(of: list[Node]) -> list[str]:

@@ -4,8 +4,12 @@ import time
 import unittest
 from concurrent.futures import FIRST_COMPLETED, wait
 
-from drivers import ORDERED, Handle, clients, for_each_client, fresh
+from drivers import ORDERED, Handle, clients, create_keyspace, delete_keyspace, for_each_client, fresh
 from nodes import WAIT_SECONDS
+from tiers import long_tier
+
+OUTAGE_SECONDS = 600
+ORDER_INTERVAL_SECONDS = 5
 
 
 def join(kv: Handle, name: str, **fields: object) -> Handle:
@@ -47,6 +51,24 @@ class Consumers(unittest.TestCase):
         self.assertEqual(member.refusal("acknowledge").reason, "REFUSED")
         member.call("leave")
 
+    @for_each_client
+    def test_redeliveries_back_off_and_count_their_attempts(self, kv: Handle) -> None:
+        kv, key = kv.within(ORDERED), fresh("z")
+        member = join(kv, fresh(), prefix=key, partitions=1)
+        kv.put(key, "bad")
+        self.assertEqual(member.call("receive")["attempt"], 1)
+        for attempt, backoff_seconds in ((2, 0.1), (3, 0.2), (4, 0.4)):
+            released_at = time.monotonic()
+            delivery = member.call("receive")
+            # A timer may round down to milliseconds.
+            self.assertGreater(time.monotonic() - released_at, backoff_seconds - 0.01)
+            self.assertEqual((delivery["attempt"], delivery["events"][0]["value"]), (attempt, "bad"))
+        member.call("acknowledge")
+        kv.put(key, "good")
+        delivery = member.call("receive")
+        self.assertEqual((delivery["attempt"], delivery["events"][0]["value"]), (1, "good"))
+        member.call("leave")
+
     def test_each_language_receives_the_changes_that_the_previous_one_did_not_acknowledge(self) -> None:
         name, key, writer = fresh(), fresh("z"), clients()[-1].within(ORDERED)
         join(writer, name, prefix=key, partitions=3).call("leave")
@@ -83,3 +105,31 @@ class Consumers(unittest.TestCase):
                     receiving[member.send("receive")] = member
         for member in members:
             member.call("leave")
+
+
+class StoppedWorker(unittest.TestCase):
+    """A keyspace with default settings keeps the changes of its consumer groups."""
+
+    @long_tier("waits for ten minutes")
+    def test_a_worker_that_is_stopped_for_ten_minutes_receives_every_order(self) -> None:
+        shops = [kv.within(create_keyspace("--shards=2")) for kv in clients()]
+        for shop in shops:
+            self.addCleanup(delete_keyspace, shop.fields["keyspace"])
+            shop.make("consume", name="mails", prefix="order/").call("leave")
+        orders = [f"order/{number}" for number in range(OUTAGE_SECONDS // ORDER_INTERVAL_SECONDS)]
+        for order in orders:
+            for shop in shops:
+                # Only the keyspace's history has the first value.
+                shop.put(order, "placed")
+                shop.put(order, "paid")
+            time.sleep(ORDER_INTERVAL_SECONDS)
+        for shop in shops:
+            with self.subTest(shop.language):
+                worker = shop.make("consume", name="mails")
+                received: dict[str, list[str | None]] = {order: [] for order in orders}
+                while any("paid" not in values for values in received.values()):
+                    for key, value in receive(worker):
+                        received[key].append(value)
+                    worker.call("acknowledge")
+                worker.call("leave")
+                self.assertEqual(received, {order: ["placed", "paid"] for order in orders})

@@ -1,35 +1,28 @@
 """Creates, lists and deletes keyspaces with each client, against `kv-node --dev` and against a cluster."""
 
 import json
-import tempfile
 import unittest
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from pathlib import Path
 
-from drivers import CHOSEN, LONG_TIMEOUTS, FailedError, Handle, Json, cleanup, clients, connect, fresh, nodes
+from drivers import (
+    CHOSEN,
+    LONG_TIMEOUTS,
+    FailedError,
+    Handle,
+    Json,
+    clients,
+    connect,
+    fresh_name,
+    nodes,
+    start_dev_node,
+)
 from nodes import NET, WAIT_SECONDS, Node, await_catalog, kvctl, until
-from ports import grpc_port, http_port
+from ports import grpc_port
 from relay import Relay
 
 # The Rust client exposes the admin API itself.
 LANGUAGES = [language for language in CHOSEN if language != "rust"]
-
-
-def start_dev_node(host: str) -> Node:
-    directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-")))
-    arguments = ["--dev", f"--listen={host}:{grpc_port()}", f"--http-listen={host}:{http_port()}"]
-    node = Node(
-        host, directory, [*arguments, f"--redis-listen={host}:0"], {}, [f"http://{host}:{http_port()}/readyz"], 30
-    )
-    cleanup.callback(node.kill)
-    node.start()
-    node.await_probes()
-    return node
-
-
-def fresh_name() -> str:
-    return fresh("test-").removesuffix("/")
 
 
 def listed(kv: Handle, name: str) -> Json | None:

@@ -3,12 +3,12 @@
 import os
 import unittest
 
-from drivers import BUILT, CHOSEN, clients, endpoints, nodes
+from drivers import CHOSEN, COOKBOOKS, clients, endpoints, nodes
 from nodes import BINARIES, ROOT, run
 from recipes import recipes
 from tiers import long_tier
 
-LANGUAGES = [language for language in CHOSEN if language != "python-blocking"]
+LANGUAGES = [language for language in CHOSEN if language in COOKBOOKS]
 
 
 def variables() -> dict[str, str]:
@@ -21,10 +21,9 @@ class Programs(unittest.TestCase):
 
     def test_each_recipe_prints_the_cookbooks_output_and_leaves_no_state_behind(self) -> None:
         for language in LANGUAGES:
-            program = BINARIES / "examples/cookbook" if language == "rust" else BUILT / language / "cookbook"
             for name, shown in recipes(ROOT):
                 with self.subTest(language, recipe=name):
-                    self.assertEqual(run(program, name, env=variables()), shown)
+                    self.assertEqual(run(COOKBOOKS[language], name, env=variables()), shown)
 
     def test_each_readme_leads_from_nothing_to_a_transaction(self) -> None:
         for language in LANGUAGES:

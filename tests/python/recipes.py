@@ -8,5 +8,5 @@ def recipes(root: Path) -> list[tuple[str, str]]:
     """The name and the output of each recipe, from the manual in a source tree or an unpacked archive."""
     text = (root / "docs/develop/cookbook.md").read_text()
     found = re.findall(r"^## (\w+)$.*?^```text\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-    assert len(found) == 7, found
+    assert len(found) == 8, found
     return found

@@ -7,7 +7,9 @@ import test_consumers
 import test_counters
 import test_data
 import test_locks
+import test_pages
 import test_ranges
+import test_transaction_writes
 import test_transactions
 import test_watches
 from borrowed import CHANGES_CATALOG, KILLS_NODES, round_of, tests_of
@@ -18,6 +20,7 @@ CLASSES: list[type[unittest.TestCase]] = [
     *(test_data.Keys, test_data.Several, test_data.BadInput),
     *(test_ranges.RangeDeletions, test_ranges.CountsAndReverseScans, test_ranges.Patterns),
     *(test_counters.Counters, test_counters.BoundedAdds, test_transactions.Transactions),
+    *(test_pages.Pages, test_transaction_writes.Adds, test_transaction_writes.ReverseScans),
     *(test_watches.Watches, test_consumers.Consumers, test_locks.Leases, test_locks.Locks, test_locks.Elections),
 ]
 GATE_ROUND_TESTS = 2
