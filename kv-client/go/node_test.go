@@ -3,9 +3,11 @@
 package kv_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -24,6 +26,8 @@ type node struct {
 	cluster string
 	// watches gets each one that is started.
 	watches chan *watch
+	// watchStreams counts the streams that were opened for watches.
+	watchStreams atomic.Int64
 	// silent swallows all that it would say.
 	silent atomic.Bool
 	// logins numbers the tokens. Those up to revoked are refused.
@@ -41,6 +45,8 @@ type watch struct {
 	*pb.StartWatch
 	// Closing tell breaks the stream.
 	tell chan *pb.WatchResponse
+	// stopped is closed when the client stops the watch or its stream ends.
+	stopped <-chan struct{}
 }
 
 func startNode(t *testing.T, cluster string, options ...grpc.ServerOption) *node {
@@ -96,17 +102,21 @@ func (n *node) serve(_ any, stream grpc.ServerStream) error {
 	case pb.MethodPipeline:
 		return n.pipeline(stream)
 	case pb.MethodWatch:
-		return n.watch(stream)
+		return n.watchStream(stream)
 	default:
 		return errors.New("no such method")
 	}
 }
 
-func (n *node) pipeline(stream grpc.ServerStream) error {
+func (n *node) isRevoked(stream grpc.ServerStream) bool {
 	var token int64
 	for _, said := range metadata.ValueFromIncomingContext(stream.Context(), "authorization") {
 		must(fmt.Sscanf(said, "Bearer %d", &token))
 	}
+	return token != 0 && token <= n.revoked.Load()
+}
+
+func (n *node) pipeline(stream grpc.ServerStream) error {
 	err := stream.SendHeader(metadata.MD{})
 	for err == nil {
 		var request pb.PipelineRequest
@@ -119,7 +129,7 @@ func (n *node) pipeline(stream grpc.ServerStream) error {
 			n.lastCall.Store(call)
 			if len(n.scripted) > 0 {
 				reply.Response = (<-n.scripted).Response
-			} else if token != 0 && token <= n.revoked.Load() {
+			} else if n.isRevoked(stream) {
 				reply.Response = &pb.PipelineReply_Failure{Failure: failure(codes.Unauthenticated, "UNAUTHENTICATED")}
 			} else if call.GetPut() != nil {
 				n.seen.Store(call.GetPut().GetHeader().GetSeenTimestamp())
@@ -132,13 +142,44 @@ func (n *node) pipeline(stream grpc.ServerStream) error {
 	return err
 }
 
-// watch starts where it is asked to, or else at place 1.
-func (n *node) watch(stream grpc.ServerStream) error {
-	var request pb.WatchRequest
-	if err := stream.RecvMsg(&request); err != nil {
-		return err
+func (n *node) watchStream(stream grpc.ServerStream) error {
+	n.watchStreams.Add(1)
+	ctx, end := context.WithCancel(stream.Context())
+	defer end()
+	var sending sync.Mutex
+	send := func(id uint64, response *pb.WatchResponse) {
+		sending.Lock()
+		defer sending.Unlock()
+		if response.WatchId = id; ctx.Err() != nil || stream.SendMsg(response) != nil {
+			end()
+		}
 	}
-	w := &watch{request.GetStart(), make(chan *pb.WatchResponse, 16)}
+	go func() {
+		defer end()
+		stops := map[uint64]context.CancelFunc{}
+		for request := new(pb.WatchRequest); stream.RecvMsg(request) == nil; request = new(pb.WatchRequest) {
+			switch id := request.GetWatchId(); {
+			case request.GetStop() != nil && stops[id] != nil:
+				stops[id]()
+			case n.isRevoked(stream):
+				send(id, ended(codes.Unauthenticated, "UNAUTHENTICATED"))
+			case request.GetStart() != nil:
+				running, stop := context.WithCancel(ctx)
+				stops[id] = stop
+				w := n.startWatch(request.GetStart(), running.Done())
+				go w.forward(func(response *pb.WatchResponse) { send(id, response) }, end)
+			}
+		}
+	}()
+	<-ctx.Done()
+	sending.Lock()
+	defer sending.Unlock()
+	return errors.New("the stream broke")
+}
+
+// startWatch starts at the requested position, or else at place 1.
+func (n *node) startWatch(start *pb.StartWatch, stopped <-chan struct{}) *watch {
+	w := &watch{start, make(chan *pb.WatchResponse, 16), stopped}
 	started := &pb.WatchStarted{Positions: w.GetAfter()}
 	if !n.ignoresAfterTimestamp.Load() {
 		started.AfterTimestamp = w.GetAfterTimestamp()
@@ -148,19 +189,26 @@ func (n *node) watch(stream grpc.ServerStream) error {
 	}
 	w.tell <- &pb.WatchResponse{Response: &pb.WatchResponse_Started{Started: started}}
 	n.watches <- w
+	return w
+}
+
+func (w *watch) forward(send func(*pb.WatchResponse), breakStream func()) {
 	for {
 		select {
 		case response, open := <-w.tell:
 			if !open {
-				return errors.New("the stream broke")
+				breakStream()
+				return
 			}
-			if err := stream.SendMsg(response); err != nil {
-				return err
-			}
-		case <-stream.Context().Done():
-			return nil
+			send(response)
+		case <-w.stopped:
+			return
 		}
 	}
+}
+
+func ended(code codes.Code, reason string) *pb.WatchResponse {
+	return &pb.WatchResponse{Response: &pb.WatchResponse_Ended{Ended: failure(code, reason)}}
 }
 
 // changes tells that a key was written at each of these places.

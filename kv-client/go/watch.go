@@ -12,7 +12,9 @@ import (
 	"iter"
 	"sync"
 
+	"example.com/kv/internal/connection"
 	"example.com/kv/internal/execute"
+	"example.com/kv/internal/fault"
 	"example.com/kv/internal/keys"
 	"example.com/kv/internal/pb"
 )
@@ -88,6 +90,8 @@ func AfterVersion(version Version) WatchOption {
 // keys. It fails with [ErrClusterMismatch] if another cluster has replaced the client's, or with [ErrUnreachable] if
 // that cluster has another CA.
 //
+// An unread watcher delays no other. Once it has buffered 1 MiB, it is suspended until those changes are read.
+//
 // It is safe for concurrent use; each commit goes to one caller.
 type Watcher struct {
 	client             *Client
@@ -101,9 +105,10 @@ type Watcher struct {
 
 	// reading is a lock that a context can give up waiting for. It guards what follows.
 	reading chan struct{}
-	// stream is nil while no node tells, and resuming unless one is looked for.
-	stream   *execute.Stream
-	resuming chan resumed
+	// stream is nil after it has ended with the fault interrupted. resuming is set during the search for another node.
+	stream      *connection.Watch
+	interrupted *fault.Fault
+	resuming    chan resumed
 	// ready came and was not taken yet; begun is of a commit whose rest is still to come.
 	ready []progress
 	begun []*pb.KeyChange
@@ -116,7 +121,7 @@ type Watcher struct {
 
 // resumed is a node that goes on, or why none does.
 type resumed struct {
-	stream  *execute.Stream
+	stream  *connection.Watch
 	failure *execute.Failure
 }
 
@@ -146,9 +151,9 @@ func (c *Client) Watch(ctx context.Context, of Keys, options ...WatchOption) (*W
 	if failure != nil {
 		return nil, failed(failure)
 	}
-	if stream.Started.GetAfterTimestamp() != start.AfterTimestamp {
+	if stream.Started().GetAfterTimestamp() != start.AfterTimestamp {
 		stream.Stop()
-		return nil, unsupported("watches after a version")
+		return nil, unsupported("watch after a version")
 	}
 	w.life, w.stop = context.WithCancel(c.scope.Pool.Context())
 	w.started(stream)
@@ -168,9 +173,9 @@ func (w *Watcher) message() *pb.StartWatch {
 	return start
 }
 
-func (w *Watcher) started(stream *execute.Stream) {
+func (w *Watcher) started(stream *connection.Watch) {
 	w.stream = stream
-	if positions, ok := keys.PositionsOf(stream.Started.GetPositions()); ok {
+	if positions, ok := keys.PositionsOf(stream.Started().GetPositions()); ok {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		w.positions = positions
@@ -278,10 +283,10 @@ func (w *Watcher) resume(ctx context.Context) error {
 
 // search outlasts the context of a caller, since one that polls would never leave it the time to find a node.
 func (w *Watcher) search() chan resumed {
-	found, start := make(chan resumed), w.message()
+	found, start, interrupted := make(chan resumed), w.message(), w.interrupted
 	// If the pool is closed, life ends as well.
 	w.client.scope.Pool.Go(func(context.Context) {
-		stream, failure := w.client.scope.ResumeWatch(w.life, start)
+		stream, failure := w.client.scope.ResumeWatch(w.life, start, interrupted)
 		select {
 		case found <- resumed{stream, failure}:
 		case <-w.life.Done():
@@ -294,26 +299,28 @@ func (w *Watcher) search() chan resumed {
 }
 
 func (w *Watcher) receive(ctx context.Context) {
-	select {
-	case response, open := <-w.stream.Responses:
-		if open {
-			w.takeIn(response.GetChanges())
-			return
-		}
-		if failure := w.stream.Failure(); failure != nil {
+	switch changes, ended := w.stream.Take(); {
+	case changes != nil:
+		w.takeIn(changes)
+	case ended != nil:
+		if failure := execute.WatchFailure(ended); failure != nil {
 			w.err = failed(failure)
 		}
-		// Another node tells the commit again from its beginning.
-		w.stream, w.begun = nil, nil
-	case <-ctx.Done():
-	case <-w.life.Done():
+		// The next node sends an incomplete commit again from its beginning.
+		w.stream, w.interrupted, w.begun = nil, ended, nil
+	default:
+		select {
+		case <-w.stream.Updated():
+		case <-ctx.Done():
+		case <-w.life.Done():
+		}
 	}
 }
 
 func (w *Watcher) takeIn(told *pb.WatchChanges) {
 	w.client.scope.NoteSeen(told.GetTimestamp())
 	w.begun = append(w.begun, told.GetChanges()...)
-	if told == nil || told.GetGoesOn() {
+	if told.GetGoesOn() {
 		return
 	}
 	for i, change := range w.begun {

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"example.com/kv"
-	"example.com/kv/internal/pb"
 	"google.golang.org/grpc/codes"
 )
 
@@ -118,17 +117,17 @@ func TestAWatchEndsWithAnErrorWhenItsPositionIsCollectedOrItsClientClosed(t *tes
 	n := startNode(t, "ours")
 	client := connect(t, endpoints(n))
 	collected := must(client.Watch(t.Context(), kv.All()))
-	await(t, n.watches).tell <- &pb.WatchResponse{Response: &pb.WatchResponse_Ended{Ended: failure(codes.OutOfRange, "POSITION_COLLECTED")}}
+	await(t, n.watches).tell <- ended(codes.OutOfRange, "POSITION_COLLECTED")
 	for range 2 {
 		fails(t, errorOf(collected.Next(t.Context())), kv.ErrPositionCollected, kv.NotApplied)
 	}
 	watcher := must(client.Watch(t.Context(), kv.All()))
-	ended := begin(func() (err error) {
+	loop := begin(func() (err error) {
 		for _, err = range watcher.Commits(t.Context()) {
 			continue
 		}
 		return err
 	})
 	client.Close()
-	fails(t, await(t, ended), kv.ErrClosed, kv.NotApplied)
+	fails(t, await(t, loop), kv.ErrClosed, kv.NotApplied)
 }

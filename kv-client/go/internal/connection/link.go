@@ -29,7 +29,7 @@ import (
 const (
 	// messageBytesMax is the largest message that nodes take or send.
 	messageBytesMax = 8 << 20
-	// windowBytes is how much a node may send ahead on a stream, and so what a watch that nobody reads holds at most.
+	// windowBytes is how much a node may send ahead on a stream.
 	windowBytes = 4 << 20
 	// Who was not let in tries again after deniedFor.
 	deniedFor = time.Second
@@ -56,8 +56,10 @@ type Link struct {
 	retired atomic.Bool
 	// userID identifies the token's user; empty if the node did not report it.
 	userID string
-	// others counts the calls and watches beside the pipeline.
-	others atomic.Int64
+	// others counts the calls and watch streams beside the pipeline.
+	others  atomic.Int64
+	watches watchStreams
+	tasks   sync.WaitGroup
 
 	pipeline
 }
@@ -178,11 +180,10 @@ func (l *Link) explain(err error) error {
 
 // serve returns once the link has ended and nothing of it is left.
 func (l *Link) serve() {
-	var tasks sync.WaitGroup
 	if l.denied == nil {
-		tasks.Go(l.send)
-		tasks.Go(l.receive)
-		tasks.Go(l.monitorSilence)
+		l.spawn(l.send)
+		l.spawn(l.receive)
+		l.spawn(l.monitorSilence)
 		l.keepAlive()
 	} else {
 		select {
@@ -192,7 +193,18 @@ func (l *Link) serve() {
 	}
 	l.end(false, "the connection was closed")
 	l.release()
-	tasks.Wait()
+	l.tasks.Wait()
+}
+
+// spawn runs a task that must end with the link. It returns false if the link has ended.
+func (l *Link) spawn(task func()) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.ended.Load() != nil {
+		return false
+	}
+	l.tasks.Go(task)
+	return true
 }
 
 func (l *Link) release() {
@@ -260,41 +272,4 @@ func (l *Link) Invoke(ctx context.Context, method string, request, response prot
 		return l.refusal(ctx, time.Time{}, fault.FromStatus(l.address, err))
 	}
 	return nil
-}
-
-// Watch starts one on a stream of its own, and hands on what the node tells until the context or the stream ends. It
-// returns why.
-func (l *Link) Watch(ctx context.Context, start *pb.StartWatch, told chan<- *pb.WatchResponse) *fault.Fault {
-	l.others.Add(1)
-	defer l.others.Add(-1)
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	defer context.AfterFunc(l.ctx, cancel)()
-	ctx, f := l.authorize(ctx)
-	if f != nil {
-		return f
-	}
-	stream, err := l.newStream(ctx, pb.MethodWatch)
-	if err != nil {
-		return fault.FromStatus(l.address, err)
-	}
-	// If this fails, receiving says why.
-	_ = stream.SendMsg(&pb.WatchRequest{WatchId: 1, Request: &pb.WatchRequest_Start{Start: start}})
-	for {
-		response := new(pb.WatchResponse)
-		if err := stream.RecvMsg(response); err != nil {
-			return l.refusal(ctx, time.Time{}, fault.FromStatus(l.address, err))
-		}
-		if ended := response.GetEnded(); ended != nil {
-			return l.refusal(ctx, time.Time{}, fault.FromFailure(ended))
-		}
-		if response.GetStarted() != nil {
-			l.tokenSource().accepted()
-		}
-		select {
-		case told <- response:
-		case <-ctx.Done():
-			return fault.Broken(l.address, "the watch was cancelled", false)
-		}
-	}
 }

@@ -177,10 +177,7 @@ func (l *Link) enter(id uint64, c *call, isLimited bool) *fault.Fault {
 		l.silentSince = time.Now()
 	}
 	if l.queue.Len() == 1 {
-		select {
-		case l.wake <- struct{}{}:
-		default:
-		}
+		signal(l.wake)
 	}
 	return nil
 }

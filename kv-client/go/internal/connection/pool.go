@@ -1,4 +1,5 @@
-// Package connection keeps one connection to each node, with one Pipeline stream for all requests.
+// Package connection keeps one connection to each node, with one Pipeline stream for all requests and one Watch
+// stream for all watches.
 //
 // The pool opens a connection when it is first needed, at most one to a node at a time. Every goroutine of the client
 // belongs to the pool, and ends with it.

@@ -1,4 +1,4 @@
-// Finds a node on which to start or resume a watch. Package kv processes the stream's messages.
+// Finds a node on which to start or resume a watch. Package kv processes the watch's messages.
 
 package execute
 
@@ -20,23 +20,11 @@ const (
 	watchPauseMax = time.Second
 )
 
-// Stream is a watch at one node.
-type Stream struct {
-	// Started is the node's confirmation.
-	Started *pb.WatchStarted
-	// Responses is closed at its end.
-	Responses <-chan *pb.WatchResponse
-	// Stop ends it.
-	Stop context.CancelFunc
-	// ended is set before Responses is closed.
-	ended *fault.Fault
-}
-
-// Failure returns why no node can continue the watch, or nil if one may. Call it after Responses is closed.
-func (s *Stream) Failure() *Failure {
-	// If what proved who this client is has expired, it is proved again.
-	if isFinal(s.ended) && s.ended.Reason != fault.Unauthenticated {
-		return new(course).failed(s.ended)
+// WatchFailure returns why no node can continue a watch that ended with this fault, or nil if one may.
+func WatchFailure(ended *fault.Fault) *Failure {
+	// Expired credentials are renewed when the watch resumes.
+	if isFinal(ended) && ended.Reason != fault.Unauthenticated {
+		return new(course).failed(ended)
 	}
 	return nil
 }
@@ -52,7 +40,7 @@ func isFinal(f *fault.Fault) bool {
 }
 
 // StartWatch gets the time of a request.
-func (s *Scope) StartWatch(ctx context.Context, start *pb.StartWatch) (*Stream, *Failure) {
+func (s *Scope) StartWatch(ctx context.Context, start *pb.StartWatch) (*connection.Watch, *Failure) {
 	c := s.newCourse(ctx)
 	// By the routes the client learns of its cluster, and of the nodes at which it can go on.
 	if _, failure := s.Routes(ctx); failure != nil {
@@ -61,16 +49,19 @@ func (s *Scope) StartWatch(ctx context.Context, start *pb.StartWatch) (*Stream, 
 	return s.findWatch(ctx, start, c)
 }
 
-// ResumeWatch tries for as long as the context lasts, unless the cluster or the keyspace is gone.
-func (s *Scope) ResumeWatch(ctx context.Context, start *pb.StartWatch) (*Stream, *Failure) {
-	s.Logger().Info("kv: a watch was interrupted and is resuming", "keyspace", s.Name)
-	// A node that ends each watch as soon as it has started must not keep the client spinning.
-	s.Pool.Sleep(ctx, watchPauseMin)
+// ResumeWatch continues a watch that ended with a fault. It tries for as long as the context lasts, unless the cluster
+// or the keyspace is gone.
+func (s *Scope) ResumeWatch(ctx context.Context, start *pb.StartWatch, ended *fault.Fault) (*connection.Watch, *Failure) {
+	if ended != connection.ErrSuspended {
+		s.Logger().Info("kv: a watch was interrupted and is resuming", "keyspace", s.Name)
+		// A node that ends each watch as soon as it has started must not keep the client spinning.
+		s.Pool.Sleep(ctx, watchPauseMin)
+	}
 	deadline, _ := ctx.Deadline()
 	return s.findWatch(ctx, start, course{began: time.Now(), deadline: deadline})
 }
 
-func (s *Scope) findWatch(ctx context.Context, start *pb.StartWatch, c course) (*Stream, *Failure) {
+func (s *Scope) findWatch(ctx context.Context, start *pb.StartWatch, c course) (*connection.Watch, *Failure) {
 	start.Header = &pb.RequestHeader{ClusterId: s.Cluster(), Keyspace: s.wireName()}
 	var search watchSearch
 	timeout := s.options.AttemptTimeout
@@ -90,10 +81,10 @@ func (s *Scope) findWatch(ctx context.Context, start *pb.StartWatch, c course) (
 			if !c.deadline.IsZero() {
 				deadline = earlier(c.deadline, deadline)
 			}
-			stream, f := s.watchAt(ctx, node, start, deadline)
+			watch, f := s.watchAt(ctx, node, start, deadline)
 			if f == nil {
 				s.noteAnswered(node)
-				return stream, nil
+				return watch, nil
 			}
 			timeout = timeouts.Next(timeout, time.Since(began))
 			f = node.WithoutStrangers(f)
@@ -117,34 +108,10 @@ func (s *Scope) findWatch(ctx context.Context, start *pb.StartWatch, c course) (
 	}
 }
 
-func (s *Scope) watchAt(ctx context.Context, node *connection.Node, start *pb.StartWatch, deadline time.Time) (*Stream, *fault.Fault) {
+func (s *Scope) watchAt(ctx context.Context, node *connection.Node, start *pb.StartWatch, deadline time.Time) (*connection.Watch, *fault.Fault) {
 	link, f := node.Link(ctx, deadline)
 	if f != nil {
 		return nil, f
 	}
-	responses := make(chan *pb.WatchResponse)
-	life, stop := context.WithCancel(s.Pool.Context())
-	stream := &Stream{Responses: responses, Stop: stop}
-	if !s.Pool.Go(func(context.Context) {
-		defer close(responses)
-		defer stop()
-		stream.ended = link.Watch(life, start, responses)
-	}) {
-		stop()
-		return nil, fault.ErrClosed
-	}
-	select {
-	case first, open := <-responses:
-		if !open {
-			return nil, stream.ended
-		}
-		if first.GetStarted() != nil {
-			stream.Started = first.GetStarted()
-			return stream, nil
-		}
-	case <-ctx.Done():
-	case <-time.After(time.Until(deadline)):
-	}
-	stop()
-	return nil, fault.Late(node.Address, false)
+	return link.Watch(ctx, start, deadline)
 }
