@@ -68,7 +68,7 @@ func (c *Client) BatchWithValues(ctx context.Context, steps ...Step) (Added, err
 type OutOfBoundsError struct {
 	// Key is the counter's key.
 	Key string
-	// Operation is the add's index among the operations of the batch.
+	// Operation is the add's index among the operations of a batch, or among the adds of a transaction.
 	Operation int
 	// Current is the counter's value before this add.
 	Current int64

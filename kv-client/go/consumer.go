@@ -1,7 +1,8 @@
 // Membership in a consumer group, and the assignment of partitions to members.
 //
-// All members hold one shared lock, whose claims list them in join order. Invariant: members that see the same claims
-// compute the same assignment, in every language.
+// All members hold one shared lock, whose claims list them in join order. Invariants: members that see the same claims
+// compute the same assignment, in every language; a member takes part only while the group has the definition that it
+// joined with.
 
 package kv
 
@@ -43,7 +44,7 @@ type ConsumerConfig struct {
 // progress. It is safe for concurrent use; concurrent callers receive different partitions.
 type Consumer struct {
 	client *Client
-	group  *ConsumerGroup
+	group  *storedGroup
 	config ConsumerConfig
 	// life ends with Leave, or with the client. left is closed once all locks have been released.
 	life context.Context
@@ -52,6 +53,15 @@ type Consumer struct {
 	// The channels are unbuffered, so that a reader can withdraw an offer when it loses its partition.
 	deliveries chan *Delivery
 	failures   chan error
+	attempts   attempts
+}
+
+// membership lasts until its claim expires, the group is replaced, or the member leaves.
+type membership struct {
+	*Consumer
+	// active ends with the membership.
+	active context.Context
+	end    context.CancelFunc
 
 	// Only the goroutine of stay uses the remaining fields.
 	assigned map[int]context.CancelFunc
@@ -59,6 +69,9 @@ type Consumer struct {
 }
 
 // Consumer joins a consumer group, and creates the group if it does not exist. The context applies only to joining.
+//
+// A group keeps unacknowledged changes for the retention of its keyspace. The first group of a keyspace without
+// retention sets it to one hour.
 func (c *Client) Consumer(ctx context.Context, name string, config ConsumerConfig) (*Consumer, error) {
 	config.Partitions = cmp.Or(config.Partitions, defaultPartitions)
 	config.Owner = cmp.Or(config.Owner, thisProcess())
@@ -81,14 +94,13 @@ func (c *Client) Consumer(ctx context.Context, name string, config ConsumerConfi
 		left:       make(chan struct{}),
 		deliveries: make(chan *Delivery),
 		failures:   make(chan error),
-		assigned:   map[int]context.CancelFunc{},
 	}
-	membership, err := m.claim(ctx, group.membersKey(), modeShared)
+	claim, err := m.join(ctx)
 	if err != nil {
 		return nil, err
 	}
 	m.life, m.stop = context.WithCancel(c.scope.Pool.Context())
-	if !c.scope.Pool.Go(func(context.Context) { m.stay(membership) }) {
+	if !c.scope.Pool.Go(func(context.Context) { m.stay(claim) }) {
 		close(m.left)
 	}
 	return m, nil
@@ -96,6 +108,9 @@ func (c *Client) Consumer(ctx context.Context, name string, config ConsumerConfi
 
 // Next waits for changes in one of this member's partitions. If a partition cannot be read, Next returns its error and
 // may be called again: the other partitions continue. After [ErrPositionCollected], call [Client.ResetConsumer].
+//
+// It fails with [ErrNotFound] while the group is deleted, and with [ErrRefused] while a group with another prefix or
+// number of partitions has its name: leave, and join that group.
 func (m *Consumer) Next(ctx context.Context) (*Delivery, error) {
 	for {
 		if err := m.client.over(ctx); err != nil {
@@ -150,35 +165,79 @@ func (m *Consumer) claim(ctx context.Context, base, mode string) (*Lock, error) 
 	return m.client.claim(ctx, "consumer "+m.group.Name, base, request)
 }
 
-// stay updates the assignment until the member leaves, and rejoins if the membership expires.
-func (m *Consumer) stay(membership *Lock) {
+// join adds a claim to the members, unless the group has been deleted or replaced.
+func (m *Consumer) join(ctx context.Context) (*Lock, error) {
+	claim, err := m.claim(ctx, m.group.membersKey(), modeShared)
+	if err != nil {
+		return nil, err
+	}
+	if err := m.client.checkGroup(ctx, m.group); err != nil {
+		claim.abandon()
+		return nil, err
+	}
+	return claim, nil
+}
+
+// stay serves one membership after another until the member leaves.
+func (m *Consumer) stay(claim *Lock) {
 	defer close(m.left)
+	for ; claim != nil; claim = m.rejoin() {
+		m.serve(claim)
+	}
+}
+
+// rejoin waits until the group has this member's definition, and joins it. It returns nil once the member has left.
+func (m *Consumer) rejoin() *Lock {
 	for m.life.Err() == nil {
-		err := m.client.followClaims(m.life, m.group.membersKey(), func(members []Claim) bool {
-			index := slices.IndexFunc(members, membership.owns)
-			m.assign(index, len(members))
+		// Checking first keeps a member of a deleted group from writing claims.
+		if err := m.client.checkGroup(m.life, m.group); err != nil {
+			m.backOff(m.life, err)
+		} else if claim, err := m.join(m.life); err != nil {
+			m.backOff(m.life, err)
+		} else {
+			return claim
+		}
+	}
+	return nil
+}
+
+// serve updates the assignment until the membership ends, and then releases all its locks.
+func (m *Consumer) serve(claim *Lock) {
+	current := &membership{Consumer: m, assigned: map[int]context.CancelFunc{}}
+	current.active, current.end = context.WithCancel(m.life)
+	for current.active.Err() == nil {
+		err := m.client.followClaims(current.active, m.group.membersKey(), func(members []Claim) bool {
+			index := slices.IndexFunc(members, claim.owns)
+			current.assign(index, len(members))
 			return index >= 0
 		})
 		if err != nil {
-			m.backOff(m.life, err)
-		} else if rejoined, err := m.claim(m.life, m.group.membersKey(), modeShared); err != nil {
-			m.backOff(m.life, err)
+			m.backOff(current.active, err)
 		} else {
-			membership = rejoined
+			current.end()
 		}
 	}
-	// If the release fails, the membership expires.
-	_ = membership.Release(context.Background())
-	m.readers.Wait()
+	// If the release fails, the claim expires.
+	_ = claim.Release(context.Background())
+	current.readers.Wait()
+}
+
+// verifyGroup ends the membership if the group has been deleted or replaced.
+func (m *membership) verifyGroup(ctx context.Context) error {
+	err := m.client.checkGroup(ctx, m.group)
+	if errors.Is(err, ErrNotFound) || errors.Is(err, ErrRefused) {
+		m.end()
+	}
+	return err
 }
 
 // assign starts and stops readers so that the member with this index, or -1 for none, reads its contiguous share.
-func (m *Consumer) assign(index, members int) {
+func (m *membership) assign(index, members int) {
 	for n := range m.group.Partitions {
 		stop, running := m.assigned[n]
 		if own := n*members/m.group.Partitions == index; own && !running {
 			var ctx context.Context
-			ctx, m.assigned[n] = context.WithCancel(m.life)
+			ctx, m.assigned[n] = context.WithCancel(m.active)
 			m.readers.Go(func() { partition{m, n}.run(ctx) })
 		} else if !own && running {
 			stop()

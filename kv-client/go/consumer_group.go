@@ -10,6 +10,7 @@
 package kv
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"regexp"
@@ -58,21 +59,50 @@ func (g ConsumerGroup) key() string              { return groupKey(g.Name) }
 func (g ConsumerGroup) membersKey() string       { return g.key() + ":members" }
 func (g ConsumerGroup) positionKey(n int) string { return fmt.Sprint(g.key(), ":part:", n) }
 func (g ConsumerGroup) readerKey(n int) string   { return fmt.Sprint(g.key(), ":reader:", n) }
-func (g ConsumerGroup) value() []byte            { return fmt.Appendf(nil, "%d %s", g.Partitions, g.Prefix) }
+
+// storedGroup is a group with the exact value that defines it. The value, and not its version, identifies a group: if
+// the group is restored or created again with the same value, its members continue from the stored positions.
+type storedGroup struct {
+	ConsumerGroup
+	definition []byte
+}
+
+func (g *storedGroup) isUnchanged() Condition {
+	return IfValue(g.key(), g.definition)
+}
+
+// checkGroup fails with [ErrNotFound] if the group was deleted, and with [ErrRefused] if another has its name.
+func (c *Client) checkGroup(ctx context.Context, group *storedGroup) error {
+	switch entry, err := c.Get(ctx, group.key()); {
+	case err != nil:
+		return err
+	case entry == nil:
+		return group.errDeleted()
+	case !bytes.Equal(entry.Value, group.definition):
+		const why = "consumer %q was deleted and created again with another prefix or number of partitions: leave it and join again"
+		return foreseen(ErrRefused, fmt.Sprintf(why, group.Name))
+	default:
+		return nil
+	}
+}
+
+func (g *storedGroup) errDeleted() error {
+	return foreseen(ErrNotFound, fmt.Sprintf("consumer %q was deleted", g.Name))
+}
 
 // parseGroup returns nil unless the entry is a group's definition.
-func parseGroup(entry Entry) *ConsumerGroup {
+func parseGroup(entry Entry) *storedGroup {
 	name, _, _ := strings.Cut(strings.TrimPrefix(entry.Key, consumerPrefix), "}")
 	number, prefix, found := strings.Cut(string(entry.Value), " ")
 	partitions, err := strconv.Atoi(number)
 	if entry.Key != groupKey(name) || !found || err != nil || partitions < 1 || partitions > keys.Slots {
 		return nil
 	}
-	return &ConsumerGroup{name, prefix, partitions}
+	return &storedGroup{ConsumerGroup{name, prefix, partitions}, entry.Value}
 }
 
 // readGroup returns nil if the group does not exist.
-func (c *Client) readGroup(ctx context.Context, name string) (*ConsumerGroup, error) {
+func (c *Client) readGroup(ctx context.Context, name string) (*storedGroup, error) {
 	if name == "" || strings.ContainsAny(name, "{}") {
 		return nil, invalid("name", "a consumer's name must not be empty or contain braces, is %q", name)
 	}
@@ -87,7 +117,7 @@ func (c *Client) readGroup(ctx context.Context, name string) (*ConsumerGroup, er
 }
 
 // defineGroup reads a group's definition, and creates the group if it does not exist.
-func (c *Client) defineGroup(ctx context.Context, name string, config ConsumerConfig) (*ConsumerGroup, error) {
+func (c *Client) defineGroup(ctx context.Context, name string, config ConsumerConfig) (*storedGroup, error) {
 	for {
 		group, err := c.readGroup(ctx, name)
 		switch {
@@ -98,8 +128,9 @@ func (c *Client) defineGroup(ctx context.Context, name string, config ConsumerCo
 		case config.Partitions < 1 || config.Partitions > partitionsMax:
 			return nil, invalid("partitions", "must be between 1 and %d, is %d", partitionsMax, config.Partitions)
 		}
-		group = &ConsumerGroup{name, config.Prefix, config.Partitions}
-		created, err := c.startGroup(ctx, group, config.After, IfAbsent(group.key()), Put(group.key(), group.value()))
+		definition := fmt.Appendf(nil, "%d %s", config.Partitions, config.Prefix)
+		group = &storedGroup{ConsumerGroup{name, config.Prefix, config.Partitions}, definition}
+		created, err := c.startGroup(ctx, group, config.After, IfAbsent(group.key()), Put(group.key(), definition))
 		if created || err != nil {
 			return group, err
 		}
@@ -110,7 +141,7 @@ func (c *Client) defineGroup(ctx context.Context, name string, config ConsumerCo
 const partitionsAtOnceMax = 16
 
 // startGroup stores the start positions of all partitions in one batch with the given steps.
-func (c *Client) startGroup(ctx context.Context, group *ConsumerGroup, after Position, steps ...Step) (applied bool, err error) {
+func (c *Client) startGroup(ctx context.Context, group *storedGroup, after Position, steps ...Step) (applied bool, err error) {
 	positions := make([]Step, group.Partitions)
 	watches, watching := errgroup.WithContext(ctx)
 	watches.SetLimit(partitionsAtOnceMax)
@@ -133,7 +164,7 @@ func (c *Client) startGroup(ctx context.Context, group *ConsumerGroup, after Pos
 }
 
 // watchPartition watches the hash slots of one partition. An empty position means now.
-func (c *Client) watchPartition(ctx context.Context, group *ConsumerGroup, n int, after Position, options ...WatchOption) (*Watcher, error) {
+func (c *Client) watchPartition(ctx context.Context, group *storedGroup, n int, after Position, options ...WatchOption) (*Watcher, error) {
 	if len(after) > 0 {
 		options = append(options, After(after))
 	}
@@ -151,7 +182,7 @@ func (c *Client) Consumers(ctx context.Context) ([]ConsumerGroup, error) {
 	var groups []ConsumerGroup
 	for _, entry := range entries {
 		if group := parseGroup(entry); group != nil {
-			groups = append(groups, *group)
+			groups = append(groups, group.ConsumerGroup)
 		}
 	}
 	slices.SortFunc(groups, func(a, b ConsumerGroup) int { return strings.Compare(a.Name, b.Name) })
@@ -165,7 +196,7 @@ func (c *Client) ResetConsumer(ctx context.Context, name string, after Position)
 	if group == nil {
 		return false, err
 	}
-	return c.startGroup(ctx, group, after, IfValue(group.key(), group.value()))
+	return c.startGroup(ctx, group, after, group.isUnchanged())
 }
 
 // DeleteConsumer deletes a consumer group. It fails with [ErrRefused] if the group has members.
@@ -178,7 +209,7 @@ func (c *Client) DeleteConsumer(ctx context.Context, name string) (deleted bool,
 	if err != nil || len(entries) == 0 {
 		return false, err
 	}
-	steps := []Step{IfExists(group.key())}
+	steps := []Step{group.isUnchanged()}
 	for _, entry := range entries {
 		if claimKeys(group.membersKey()).bounds().Contains(entry.Key) {
 			return false, foreseen(ErrRefused, fmt.Sprintf("consumer %q has members: stop them first", name))

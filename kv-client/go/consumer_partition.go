@@ -7,9 +7,9 @@ package kv
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"time"
 )
 
@@ -23,7 +23,7 @@ const (
 )
 
 type partition struct {
-	*Consumer
+	*membership
 	number int
 }
 
@@ -64,11 +64,14 @@ func (p partition) read(ctx context.Context, lock *Lock) error {
 		return err
 	}
 	if stored == nil {
-		return foreseen(ErrNotFound, fmt.Sprintf("consumer %q was deleted", p.group.Name))
+		return cmp.Or(p.verifyGroup(ctx), p.group.errDeleted())
 	}
-	// Rewriting the position changes its version, which fences off the previous reader.
-	if stored, err = p.checkpoint(ctx, stored, stored.Value, lock.Guard()); stored == nil {
+	// Rewriting the position changes its version, which fences off the previous reader. Later writes compare that
+	// version, so they too depend on the group's definition.
+	if stored, err = p.checkpoint(ctx, stored, stored.Value, lock.Guard(), p.group.isUnchanged()); err != nil {
 		return err
+	} else if stored == nil {
+		return p.verifyGroup(ctx)
 	}
 	changes, err := p.client.watchPartition(ctx, p.group, p.number, stored.Value)
 	if err != nil {
@@ -123,23 +126,36 @@ func (p partition) gather(ctx context.Context, changes *Watcher) (events []Event
 
 // deliver returns the stored position once the delivery is acknowledged, or nil if its changes must be read again.
 func (p partition) deliver(ctx context.Context, delivery *Delivery) (*Entry, error) {
+	attempt := p.attempts.next(p.number, delivery.before.Value)
+	delivery.Attempt = attempt
 	select {
 	case p.deliveries <- delivery:
+		p.attempts.record(p.number, delivery.before.Value, attempt)
 	case <-ctx.Done():
 		return nil, nil
 	}
 	select {
 	case version := <-delivery.settled:
 		if version != 0 {
+			p.attempts.forget(p.number)
 			return &Entry{delivery.before.Key, delivery.after, version}, nil
 		}
-	case <-p.life.Done():
+	case <-p.active.Done():
 		return nil, nil
 	}
 	// A transaction, or a write whose response was lost, may have acknowledged the released delivery.
-	stored, err := p.client.Get(ctx, delivery.before.Key)
-	if stored == nil || !bytes.Equal(stored.Value, delivery.after) {
+	switch stored, err := p.client.Get(ctx, delivery.before.Key); {
+	case stored != nil && bytes.Equal(stored.Value, delivery.after):
+		p.attempts.forget(p.number)
+		// The position may be that of another group of this name.
+		if err := p.verifyGroup(ctx); err != nil {
+			return nil, err
+		}
+		return stored, nil
+	case stored != nil && bytes.Equal(stored.Value, delivery.before.Value):
+		p.client.scope.Pool.Sleep(ctx, redeliveryBackoff(attempt))
+		return nil, nil
+	default:
 		return nil, err
 	}
-	return stored, nil
 }

@@ -10,12 +10,17 @@ import (
 	"os/exec"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"example.com/kv"
 )
 
-// startRealNode runs the kv-node beside kv-spec as a cluster of its own.
 func startRealNode(t *testing.T) *kv.Client {
+	return connectToRealNode(t, launchRealNode(t))
+}
+
+// launchRealNode runs the kv-node beside kv-spec as a cluster of its own, and returns its address.
+func launchRealNode(t *testing.T) string {
 	// Outgoing connections use 127.0.0.1, so they cannot take the port that is freed here.
 	listener := must(net.Listen("tcp", "127.0.83.1:0"))
 	address := listener.Addr().String()
@@ -28,6 +33,10 @@ func startRealNode(t *testing.T) *kv.Client {
 		succeeds(t, program.Process.Kill())
 		_ = program.Wait()
 	})
+	return address
+}
+
+func connectToRealNode(t *testing.T, address string) *kv.Client {
 	client := must(kv.New([]string{address}, patient()...))
 	t.Cleanup(client.Close)
 	eventually(t, func() bool { return errorOf(client.Get(t.Context(), "a")) == nil })
@@ -89,6 +98,21 @@ func TestConsumerGroups(t *testing.T) {
 		fails(t, errorOf(client.Transact(ctx, second.AcknowledgeIn)), kv.ErrRefused, kv.NotApplied)
 		second.Release()
 		receive(t, member, "b{x}3")
+	})
+
+	t.Run("redeliveries are counted and pause longer each time", func(t *testing.T) {
+		member := join("e")
+		put("e{x}1", "e{x}2")
+		began := time.Now()
+		for attempt := 1; attempt <= 3; attempt++ {
+			delivery := receive(t, member, "e{x}1")
+			equal(t, delivery.Attempt, attempt)
+			delivery.Release()
+		}
+		last := receive(t, member, "e{x}1")
+		equal(t, time.Since(began) >= (100+200+400)*time.Millisecond, true)
+		succeeds(t, last.Acknowledge(ctx))
+		equal(t, receive(t, member, "e{x}2").Attempt, 1)
 	})
 
 	t.Run("a member whose claims ended is fenced off and rejoins", func(t *testing.T) {

@@ -69,6 +69,12 @@ func TestOptionsThatAnOlderNodeIgnoresGiveNoWrongResult(t *testing.T) {
 		errs = append(errs, err)
 	}
 	fails(t, errs[0], kv.ErrRefused, kv.NotApplied)
+	for _, confirmed := range []bool{true, false} {
+		page := &pb.ScanResponse{Count: new(uint64(1)), Cursor: []byte("c"), UserKeysOnly: confirmed}
+		n.scripted <- &pb.PipelineReply{Response: &pb.PipelineReply_Scan{Scan: page}}
+	}
+	fails(t, errorOf(client.CountWith(t.Context(), kv.All(), kv.UserKeysOnly())), kv.ErrRefused, kv.NotApplied)
+	equal(t, len(n.scripted), 0)
 	n.ignoresAfterTimestamp.Store(true)
 	fails(t, errorOf(client.Watch(t.Context(), kv.All(), kv.AfterVersion(9))), kv.ErrRefused, kv.NotApplied)
 }

@@ -19,6 +19,9 @@ type Delivery struct {
 	Events []Event
 	// Partition is the zero-based number of the partition.
 	Partition int
+	// Attempt counts from 1 how often this member has received the partition's oldest unacknowledged change. A handler
+	// can use it to set aside a change that keeps failing.
+	Attempt int
 
 	lock   *Lock
 	before *Entry
@@ -41,6 +44,8 @@ func (d *Delivery) Acknowledge(ctx context.Context) error {
 
 // AcknowledgeWith acknowledges the changes atomically with a batch, so that their processing takes effect exactly once.
 // If a condition or a bound of the batch fails, nothing is written: try another batch, or release the delivery.
+//
+// A delivery has about 100 changes by default, but a batch at most 64 adds, so sum the adds to a key.
 func (d *Delivery) AcknowledgeWith(ctx context.Context, steps ...Step) (Result, error) {
 	result, err := d.lock.kept.client.Batch(ctx, advance(steps, d.before, d.after)...)
 	if errors.Is(err, ErrOutOfBounds) {
@@ -82,7 +87,8 @@ func (d *Delivery) AcknowledgeIn(ctx context.Context, tx *Tx) error {
 	return nil
 }
 
-// Release lets the partition continue. The changes are redelivered unless they were acknowledged. It is idempotent.
+// Release lets the partition continue. Unless the changes were acknowledged, they are redelivered after 100 ms, which
+// doubles with each attempt up to 10 s. It is idempotent.
 func (d *Delivery) Release() {
 	d.settle(0)
 }

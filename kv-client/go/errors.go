@@ -76,7 +76,7 @@ const (
 	ErrClosed Reason = fault.ClientClosed
 	// ErrLockHeld means that the lock was not acquired within the WaitAtMost duration.
 	ErrLockHeld Reason = "LOCK_HELD"
-	// ErrOutOfBounds means that a bound of an Add refused the batch. The error is an [*OutOfBoundsError].
+	// ErrOutOfBounds means that a bound of an Add refused the batch or transaction. The error is an [*OutOfBoundsError].
 	ErrOutOfBounds Reason = "OUT_OF_BOUNDS"
 )
 
@@ -87,7 +87,8 @@ const (
 	ErrKeyspaceClosed      Reason = "KEYSPACE_CLOSED"
 	ErrNotFound            Reason = "NOT_FOUND"
 	ErrAlreadyExists       Reason = "ALREADY_EXISTS"
-	ErrRefused             Reason = "REFUSED"
+	ErrRefused             Reason = fault.Refused
+	ErrCursorMismatch      Reason = "CURSOR_MISMATCH"
 	ErrClusterMismatch     Reason = fault.ClusterMismatch
 	ErrUnauthenticated     Reason = fault.Unauthenticated
 	ErrPermissionDenied    Reason = "PERMISSION_DENIED"
@@ -122,8 +123,8 @@ func invalid(field, format string, arguments ...any) error {
 }
 
 // unsupported is the error for an option that an older node has ignored.
-func unsupported(feature string) error {
-	return foreseen(ErrRefused, "the node does not support "+feature+": upgrade the cluster to feature level 14")
+func unsupported(ability string) error {
+	return foreseen(ErrRefused, "the node cannot "+ability+": upgrade all nodes, then run `kvctl upgrade finish`")
 }
 
 func unexpected(kind execute.Kind) error {

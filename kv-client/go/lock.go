@@ -108,8 +108,7 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 		return nil, err
 	}
 	if err := lock.await(ctx, request.wait); err != nil {
-		lock.kept.end()
-		c.withdraw(lock.kept.key)
+		lock.abandon()
 		return nil, err
 	}
 	return lock, nil
@@ -130,6 +129,12 @@ func (c *Client) claim(ctx context.Context, name, base string, request lockReque
 		return nil, err
 	}
 	return &Lock{name, base, result.Version, c.keep(key, request.ttl, sent)}, nil
+}
+
+// abandon gives up a claim that its caller never received, even if the caller's context has ended.
+func (l *Lock) abandon() {
+	l.kept.end()
+	l.kept.client.withdraw(l.kept.key)
 }
 
 // withdraw deletes a claim, and goes on with that after its caller has left. If it fails the claim expires.

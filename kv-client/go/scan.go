@@ -6,6 +6,7 @@ package kv
 
 import (
 	"context"
+	"errors"
 	"iter"
 	"math"
 	"slices"
@@ -22,7 +23,8 @@ const (
 	pageSizeMax     = 10_000
 )
 
-// ScanOption configures [Client.Scan]: a [ReadMode], [Matching], [Limit], [PageSize], [Reverse] or [KeysOnly].
+// ScanOption configures [Client.Scan] or [Client.ScanPage]: a [ReadMode], [Matching], [Limit], [PageSize], [Reverse],
+// [KeysOnly] or [UserKeysOnly].
 type ScanOption interface {
 	applyToScan(*scan)
 }
@@ -57,12 +59,31 @@ func Reverse() ScanOption {
 	return reverse{}
 }
 
-func (reverse) applyToScan(s *scan)    { s.reverse = true }
-func (m ReadMode) applyToScan(s *scan) { s.mode = m }
-func (p Matching) applyToScan(s *scan) { s.pattern = string(p) }
-func (n Limit) applyToScan(s *scan)    { s.limit = int(n) }
-func (n PageSize) applyToScan(s *scan) { s.pageSize = int(n) }
-func (keysOnly) applyToScan(s *scan)   { s.keysOnly = true }
+// ScanOrCountOption configures either a scan or [Client.CountWith]: a [ReadMode], [Matching] or [UserKeysOnly].
+type ScanOrCountOption interface {
+	ScanOption
+	appliesToCount()
+}
+
+type userKeysOnly struct{}
+
+// UserKeysOnly omits the internal rows of leases, locks, consumer groups and replication. The call fails with
+// [ErrRefused] if a node is too old to omit them.
+func UserKeysOnly() ScanOrCountOption {
+	return userKeysOnly{}
+}
+
+func (ReadMode) appliesToCount()     {}
+func (Matching) appliesToCount()     {}
+func (userKeysOnly) appliesToCount() {}
+
+func (userKeysOnly) applyToScan(s *scan) { s.userKeysOnly = true }
+func (reverse) applyToScan(s *scan)      { s.reverse = true }
+func (m ReadMode) applyToScan(s *scan)   { s.mode = m }
+func (p Matching) applyToScan(s *scan)   { s.pattern = string(p) }
+func (n Limit) applyToScan(s *scan)      { s.limit = int(n) }
+func (n PageSize) applyToScan(s *scan)   { s.pageSize = int(n) }
+func (keysOnly) applyToScan(s *scan)     { s.keysOnly = true }
 
 type scan struct {
 	client          *Client
@@ -71,6 +92,7 @@ type scan struct {
 	mode            ReadMode
 	limit, pageSize int
 	keysOnly        bool
+	userKeysOnly    bool
 	reverse         bool
 	countOnly       bool
 	// reserve holds the keys for a transaction.
@@ -82,6 +104,8 @@ type scan struct {
 	left   keys.Range
 	cursor []byte
 	done   bool
+	// hasRead is set after the first page, from when the scan must stay in the keyspace of its layout.
+	hasRead bool
 }
 
 // Scan returns an iterator that fetches pages on demand and stops after yielding an error. Each page is a separate
@@ -130,8 +154,15 @@ func (c *Client) Count(ctx context.Context, of Keys, mode ...ReadMode) (int64, e
 
 // CountMatching is like [Client.Count], for the keys that match a pattern. See [Matching].
 func (c *Client) CountMatching(ctx context.Context, of Keys, pattern string, mode ...ReadMode) (int64, error) {
-	s := scan{client: c, of: of, pattern: pattern, mode: lastMode(mode), limit: math.MaxInt, pageSize: pageSizeMax}
-	s.keysOnly, s.countOnly = true, true
+	return c.CountWith(ctx, of, Matching(pattern), lastMode(mode))
+}
+
+// CountWith is like [Client.Count], with options such as [UserKeysOnly].
+func (c *Client) CountWith(ctx context.Context, of Keys, options ...ScanOrCountOption) (int64, error) {
+	s := scan{client: c, of: of, limit: math.MaxInt, pageSize: pageSizeMax, keysOnly: true, countOnly: true}
+	for _, option := range options {
+		option.applyToScan(&s)
+	}
 	if err := s.begin(ctx); err != nil {
 		return 0, err
 	}
@@ -180,17 +211,29 @@ func (s *scan) begin(ctx context.Context) error {
 
 // pageOfAllShards reads the next page, and leaves it to the node to go from shard to shard.
 func (s *scan) pageOfAllShards(ctx context.Context) (*pb.ScanResponse, error) {
-	target := execute.Target{Key: s.left.Start, Encoded: true, AllShards: true}
-	page, err := ask(ctx, s.client, s.mode.kind(), target, (*pb.PipelineReply).GetScan, s.message)
+	target := execute.Target{Key: s.of.first, AllShards: true}
+	page, err := ask(ctx, s.client, s.mode.kind(), target, (*pb.PipelineReply).GetScan, s.message(nil))
 	if err != nil {
 		return nil, err
 	}
-	if s.reverse && !page.GetReverse() {
-		return nil, unsupported("reverse scans")
+	if err := s.checkConfirmed(page); err != nil {
+		return nil, err
 	}
 	s.cursor = page.GetCursor()
 	s.done = len(s.cursor) == 0
 	return page, nil
+}
+
+// checkConfirmed fails if an older node has ignored an option that the client cannot apply itself.
+func (s *scan) checkConfirmed(page *pb.ScanResponse) error {
+	switch {
+	case s.reverse && !page.GetReverse():
+		return unsupported("scan in reverse")
+	case s.userKeysOnly && !page.GetUserKeysOnly():
+		return unsupported("omit internal rows")
+	default:
+		return nil
+	}
 }
 
 // page reads the next one, which may be empty before the end.
@@ -199,14 +242,31 @@ func (s *scan) page(ctx context.Context) ([]*pb.KeyValue, error) {
 		page, err := s.pageOfAllShards(ctx)
 		return page.GetEntries(), err
 	}
+	entries, err := s.pageOfOneShard(ctx)
+	// The timestamp of a snapshot could show a recreated keyspace as empty.
+	mayReplan := !s.hasRead && s.mode.consistency != pb.Consistency_CONSISTENCY_SNAPSHOT
+	s.hasRead = true
+	if !mayReplan || !errors.Is(err, ErrRefused) || !s.client.scope.IsRecreated(s.layout.Keyspace) {
+		return entries, err
+	}
+	if err := s.begin(ctx); err != nil {
+		return nil, err
+	}
+	return s.pageOfOneShard(ctx)
+}
+
+func (s *scan) pageOfOneShard(ctx context.Context) ([]*pb.KeyValue, error) {
 	target := execute.Target{Key: s.left.Start, Encoded: true}
-	answer, failure := s.client.scope.Execute(ctx, s.mode.kind(), target, s.message)
+	answer, failure := s.client.scope.Execute(ctx, s.mode.kind(), target, s.message([]byte(s.left.Start)))
 	if failure != nil {
 		return nil, failed(failure)
 	}
 	reply, route := answer.Reply, answer.Route
 	if reply.GetScan() == nil {
 		return nil, unexpected(execute.Read)
+	}
+	if err := s.checkConfirmed(reply.GetScan()); err != nil {
+		return nil, err
 	}
 	entries := reply.GetScan().GetEntries()
 	// A shard that was merged meanwhile with one that was read before answers for that one too.
@@ -229,18 +289,27 @@ func (s *scan) page(ctx context.Context) ([]*pb.KeyValue, error) {
 	return entries, nil
 }
 
-func (s *scan) message(header *pb.RequestHeader) *pb.PipelineCall {
-	header.Reserve = s.reserve
-	request := &pb.ScanRequest{Header: header, Cursor: s.cursor, KeysOnly: s.keysOnly, Read: s.mode.message()}
-	request.Pattern, request.Reverse, request.CountOnly = []byte(s.pattern), s.reverse, s.countOnly
-	request.PageSize = int32(min(s.pageSize, s.limit))
-	if !s.reverse && !s.countOnly {
-		request.RouteKey = []byte(s.left.Start)
+// message returns the request for the next page. routeKey is nil unless the client chooses the shard.
+func (s *scan) message(routeKey []byte) execute.Message {
+	return func(header *pb.RequestHeader) *pb.PipelineCall {
+		header.Reserve = s.reserve
+		request := &pb.ScanRequest{
+			Header:       header,
+			Cursor:       s.cursor,
+			RouteKey:     routeKey,
+			Read:         s.mode.message(),
+			Pattern:      []byte(s.pattern),
+			PageSize:     int32(min(s.pageSize, s.limit)),
+			KeysOnly:     s.keysOnly,
+			UserKeysOnly: s.userKeysOnly,
+			Reverse:      s.reverse,
+			CountOnly:    s.countOnly,
+		}
+		if s.of.form == formPrefix {
+			request.Prefix = []byte(s.of.first)
+		} else {
+			request.Start, request.End = []byte(s.of.first), []byte(s.of.end)
+		}
+		return &pb.PipelineCall{Request: &pb.PipelineCall_Scan{Scan: request}}
 	}
-	if s.of.form == formPrefix {
-		request.Prefix = []byte(s.of.first)
-	} else {
-		request.Start, request.End = []byte(s.of.first), []byte(s.of.end)
-	}
-	return &pb.PipelineCall{Request: &pb.PipelineCall_Scan{Scan: request}}
 }

@@ -25,6 +25,8 @@ import (
 const (
 	// runPauseMax is the longest wait before a transaction runs again.
 	runPauseMax = 100 * time.Millisecond
+	// retryPauseMax bounds the pause between a request's attempts, and so how long before its deadline it may give up.
+	retryPauseMax = time.Second
 	// advice is how long a transaction waits at most for what only helps it.
 	advice = 2 * time.Second
 	// heldMax is the most keys that are held for a transaction that runs again. One with more takes its chances.
@@ -47,44 +49,67 @@ func (c *Client) Transact(ctx context.Context, run func(context.Context, *Tx) er
 	if err := c.over(ctx); err != nil {
 		return 0, err
 	}
+	timeout := time.Until(c.scope.Deadline(ctx))
 	tx := c.newTx()
 	// Also if the function panics.
 	defer func() { tx.endTurn() }()
 	for runs := 1; ; runs++ {
-		version, again, err := tx.run(ctx, run)
-		if !again {
-			return version, err
+		version, conflicted, err := tx.run(ctx, run)
+		if !conflicted {
+			return version, explainTimeout(ctx, err, runs-1, timeout)
 		}
 		if tx.reserve == 0 {
 			c.scope.Pool.Sleep(ctx, rand.N(min(time.Millisecond<<min(runs, 7), runPauseMax)))
 		}
 		tx.endTurn()
-		if tx, err = tx.again(ctx); errors.Is(err, ErrDeadlineExceeded) {
-			message := fmt.Sprintf("the transaction timed out after %d runs, each of which conflicted with concurrent writes", runs)
-			return 0, &Error{Reason: ErrDeadlineExceeded, Outcome: NotApplied, Attempts: runs, Message: message}
-		} else if err != nil {
-			return 0, err
+		if tx, err = c.prepareRerun(ctx, tx); err != nil {
+			return 0, explainTimeout(ctx, err, runs, timeout)
 		}
 	}
 }
 
-// run calls the function and commits; again tells that something which it read has changed.
-func (tx *Tx) run(ctx context.Context, function func(context.Context, *Tx) error) (version Version, again bool, err error) {
+// explainTimeout names the conflicts that have used up a transaction's time, wherever its deadline then passed. It
+// returns other errors unchanged.
+func explainTimeout(ctx context.Context, err error, conflicts int, timeout time.Duration) error {
+	last, ok := errors.AsType[*Error](err)
+	if conflicts == 0 || !ok || last.Reason != ErrDeadlineExceeded || last.Outcome == Unknown {
+		return err
+	}
+	deadline, _ := ctx.Deadline()
+	left := time.Until(deadline)
+	if left > retryPauseMax {
+		// The function has made a call with an earlier deadline of its own.
+		return err
+	}
+	const format = "the transaction conflicted with concurrent writes in %d runs and did not commit within %v: " +
+		"reduce contention on its keys, or use Add for counters"
+	message := fmt.Sprintf(format, conflicts, timeout.Round(time.Millisecond))
+	if err != error(last) {
+		// The caller may look for the function's own error.
+		return fmt.Errorf("kv: %s: %w", message, err)
+	}
+	// Unless the deadline has merely cut off its first attempt, the last request has a cause of its own.
+	if last.Attempts > 1 || left > 0 {
+		message += "; the last request failed: " + last.Message
+	}
+	return &Error{Reason: ErrDeadlineExceeded, Outcome: NotApplied, Attempts: conflicts, Message: message}
+}
+
+// run calls the function and commits. It reports a conflict if a key that it read has changed.
+func (tx *Tx) run(ctx context.Context, function func(context.Context, *Tx) error) (version Version, conflicted bool, err error) {
 	own := function(ctx, tx)
 	tx.mu.Lock()
 	tx.ended = true
 	tx.mu.Unlock()
+	if own == nil {
+		own = tx.misuse
+	}
 	_, isOurs := errors.AsType[*Error](own)
 	if err := tx.client.over(ctx); err != nil && !isOurs {
 		return 0, false, err
 	}
-	if own == nil && len(tx.writes) > 0 && !tx.outdated {
-		steps := tx.conditions()
-		for _, key := range slices.Sorted(maps.Keys(tx.writes)) {
-			steps = append(steps, tx.writes[key])
-		}
-		result, err := tx.client.batch(ctx, tx.reserve, steps)
-		return result.Version, err == nil && !result.Applied, err
+	if own == nil && tx.needsCommit() && !tx.outdated {
+		return tx.commit(ctx)
 	}
 	holds, err := tx.holds(ctx)
 	if err != nil && !isOurs {
@@ -94,21 +119,24 @@ func (tx *Tx) run(ctx context.Context, function func(context.Context, *Tx) error
 	return 0, err == nil && !holds, own
 }
 
-// again prepares the next run. One that only read gets a snapshot. Others wait until it is their turn to have the keys of
-// this run, which are read ahead. It gives a transaction also with an error, whose turn is to be ended.
-func (tx *Tx) again(ctx context.Context) (*Tx, error) {
-	c := tx.client
+// prepareRerun returns the run that follows a conflict. A read-only run gets a snapshot. Others wait for their turn to
+// have the keys of the last run, which are prefetched. Even beside an error, the caller must end the new run's turn.
+func (c *Client) prepareRerun(ctx context.Context, last *Tx) (*Tx, error) {
 	next := c.newTx()
 	advised, cancel := context.WithTimeout(ctx, advice)
 	defer cancel()
-	if len(tx.writes) == 0 {
-		// Where no snapshot can be had now it tries as before.
-		if at, err := c.Snapshot(advised, time.Until(c.scope.Deadline(ctx))); err == nil {
-			next.mode = At(at)
+	if !last.needsCommit() {
+		// Without a snapshot, the run is validated like the first.
+		if scope, failure := c.scope.Bind(advised); failure == nil {
+			// A run on a snapshot is not validated, so it must not read a later keyspace of this name.
+			bound := &Client{scope: scope}
+			if at, err := bound.Snapshot(advised, time.Until(c.scope.Deadline(ctx))); err == nil {
+				next.client, next.mode = bound, At(at)
+			}
 		}
 		return next, c.over(ctx)
 	}
-	alone, firsts := tx.needed()
+	alone, firsts := last.needed()
 	if len(alone)+len(firsts) > heldMax {
 		return next, c.over(ctx)
 	}
@@ -120,7 +148,7 @@ func (tx *Tx) again(ctx context.Context) (*Tx, error) {
 			found, err := c.get(ctx, key, Linearizable(), next.reserve)
 			next.mu.Lock()
 			defer next.mu.Unlock()
-			next.ahead[key] = entryOf(found)
+			next.ahead[key] = found
 			return err
 		})
 	}
@@ -161,77 +189,4 @@ func (tx *Tx) endTurn() {
 		defer cancel()
 		tx.client.takeTurn(ctx, tx.reserve, nil)
 	})
-}
-
-// conditions say that keys are as they were read, and that ranges hold no others.
-func (tx *Tx) conditions() (steps []Step) {
-	for _, key := range slices.Sorted(maps.Keys(tx.reads)) {
-		if found := tx.reads[key]; found != nil {
-			steps = append(steps, IfVersion(key, found.Version))
-		} else {
-			steps = append(steps, IfAbsent(key))
-		}
-	}
-	for _, scanned := range tx.ranges {
-		expected := &pb.Condition_NoOthersBefore{NoOthersBefore: []byte(scanned.End)}
-		steps = append(steps, Condition{&pb.Condition{Key: []byte(scanned.Start), Expected: expected}})
-	}
-	return steps
-}
-
-// holds tells whether all that was read was so at one moment. What one request read was, and so was a snapshot.
-func (tx *Tx) holds(ctx context.Context) (bool, error) {
-	switch {
-	case tx.outdated:
-		return false, nil
-	case tx.requests < 2 || tx.mode != Linearizable():
-		return true, nil
-	case len(tx.ranges) > 0:
-		return tx.holdsAtOnce(ctx)
-	}
-	keys := slices.Sorted(maps.Keys(tx.reads))
-	present := 0
-	for _, found := range tx.reads {
-		if found != nil {
-			present++
-		}
-	}
-	now, err := tx.client.getTogether(ctx, keys, Linearizable())
-	if errors.Is(err, errCrossShard) || isTooMuch(err) {
-		return tx.holdsApart(ctx, keys, present == len(keys))
-	}
-	return len(now) == present && !slices.ContainsFunc(now, func(found *pb.KeyValue) bool {
-		return !sameVersion(tx.reads[string(found.GetKey())], entryOf(found))
-	}), err
-}
-
-// holdsApart is of keys that are read again at different moments. One that has the same version twice had it all the
-// while, so all had when the first was read again. One that was absent twice may have come and gone: then the shards are
-// asked to look at one moment, as for a write.
-func (tx *Tx) holdsApart(ctx context.Context, keys []string, allExist bool) (bool, error) {
-	now, err := tx.client.GetMany(ctx, keys)
-	if err != nil {
-		return false, err
-	}
-	if !slices.EqualFunc(keys, now, func(key string, found *Entry) bool { return sameVersion(tx.reads[key], found) }) {
-		return false, nil
-	}
-	if allExist {
-		return true, nil
-	}
-	return tx.holdsAtOnce(ctx)
-}
-
-// holdsAtOnce asks the shards' logs. Of more than a request may hold it is not known: a transaction that does not write
-// then reads a snapshot.
-func (tx *Tx) holdsAtOnce(ctx context.Context) (bool, error) {
-	result, err := tx.client.batch(ctx, tx.reserve, tx.conditions())
-	if errors.Is(err, ErrInvalidRequest) && len(tx.writes) == 0 {
-		return false, nil
-	}
-	return result.Applied, err
-}
-
-func sameVersion(a, b *Entry) bool {
-	return a == nil && b == nil || a != nil && b != nil && a.Version == b.Version
 }

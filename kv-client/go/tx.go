@@ -1,22 +1,19 @@
-// The read set and write buffer of one transaction attempt. Commit and retry are in transaction.go.
+// The read set and write buffer of one transaction attempt. Scans are in tx_scan.go, and the commit is in
+// tx_commit.go.
 
 package kv
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
-	"maps"
-	"math"
 	"slices"
 	"sync"
 
 	"example.com/kv/internal/keys"
 	"example.com/kv/internal/pb"
 )
-
-// scannedMax is the most keys of one scan: as many conditions as a request may hold, less some for other keys.
-const scannedMax = 4000
 
 // Tx is one attempt of a [Client.Transact] function. Its reads may be mutually inconsistent, in which case it does not
 // commit and the function is retried.
@@ -32,7 +29,7 @@ type Tx struct {
 	mu    sync.Mutex
 	ended bool
 	// ahead was read before the run, since the last one needed it. Reads are as they were found first.
-	ahead, reads map[string]*Entry
+	ahead, reads map[string]*pb.KeyValue
 	// ranges are those of which all keys were read.
 	ranges []keys.Range
 	// requests is how many read all this, each at one moment.
@@ -40,10 +37,15 @@ type Tx struct {
 	// outdated is set once a scan has found something else than an earlier read.
 	outdated bool
 	writes   map[string]Operation
+	// adds and required are in the order of their calls.
+	adds     []Operation
+	required []Condition
+	// misuse is the first error of a method that cannot return one.
+	misuse error
 }
 
 func (c *Client) newTx() *Tx {
-	return &Tx{client: c, ahead: map[string]*Entry{}, reads: map[string]*Entry{}, writes: map[string]Operation{}}
+	return &Tx{client: c, ahead: map[string]*pb.KeyValue{}, reads: map[string]*pb.KeyValue{}, writes: map[string]Operation{}}
 }
 
 func (tx *Tx) errEnded(ctx context.Context) error {
@@ -55,19 +57,104 @@ func (tx *Tx) errEnded(ctx context.Context) error {
 
 // Put writes a key, if the transaction commits.
 func (tx *Tx) Put(key string, value []byte, expiry ...Expiry) {
-	tx.write(Put(key, value, expiry...))
+	tx.record(func() error { return tx.write("put", Put(key, value, expiry...)) })
 }
 
 // Delete deletes a key, if the transaction commits.
 func (tx *Tx) Delete(key string) {
-	tx.write(Delete(key))
+	tx.record(func() error { return tx.write("delete", Delete(key)) })
 }
 
-func (tx *Tx) write(operation Operation) {
+// Add adds to a counter when the transaction commits, without a read or a conflict. If the sum is outside its bounds,
+// the transaction is not retried, and fails with an [*OutOfBoundsError] whose Operation counts the calls of Add.
+//
+// A transaction may have 64 adds. It fails with [ErrInvalidRequest] if it reads, puts or deletes a key after adding to
+// it, or adds to a key that it has put or deleted.
+func (tx *Tx) Add(key string, delta int64, options ...AddOption) {
+	tx.record(func() error {
+		if _, written := tx.writes[key]; written {
+			return invalid("key", "a transaction cannot add to %q after putting or deleting it", key)
+		}
+		add := Add(key, delta, options...)
+		tx.adds = append(tx.adds, add)
+		return add.err
+	})
+}
+
+// Require makes the commit depend on a condition, such as [Lock.Guard] or [Lease.Guard]. If the condition does not hold,
+// the transaction is not retried, and fails with [ErrRefused].
+func (tx *Tx) Require(condition Condition) {
+	tx.record(func() error {
+		if condition.message == nil {
+			return errNoCondition()
+		}
+		tx.required = append(tx.required, condition)
+		return nil
+	})
+}
+
+// record applies a change under the lock unless the run has ended. The first error fails the transaction.
+func (tx *Tx) record(change func() error) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	if !tx.ended {
-		tx.writes[operation.key] = operation
+		tx.misuse = cmp.Or(tx.misuse, change())
+	}
+}
+
+func (tx *Tx) write(verb string, operation Operation) error {
+	if tx.hasAdded(operation.key) {
+		return errAfterAdd(verb, operation.key)
+	}
+	tx.writes[operation.key] = operation
+	return nil
+}
+
+func (tx *Tx) hasAdded(key string) bool {
+	return slices.ContainsFunc(tx.adds, func(add Operation) bool { return add.key == key })
+}
+
+func errAfterAdd(verb, key string) error {
+	return invalid("key", "a transaction cannot %s %q after adding to it, because the sum is computed at commit", verb, key)
+}
+
+// PutKeepTTL is like [Tx.Put], but the key keeps its expiry time or lease. It reads the key unless the transaction has
+// already read or written it. A new key does not expire.
+func (tx *Tx) PutKeepTTL(ctx context.Context, key string, value []byte) error {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if tx.hasAdded(key) {
+		return errAfterAdd("put", key)
+	}
+	if err := tx.load(ctx, key); err != nil {
+		return err
+	}
+	if written, ok := tx.writes[key]; ok {
+		return tx.write("put", Put(key, value, Expiry{written.message.GetPut().GetExpiry(), written.err}))
+	}
+	expiry, err := keptExpiry(tx.reads[key])
+	if err != nil {
+		return err
+	}
+	return tx.write("put", Put(key, value, expiry))
+}
+
+// keptExpiry returns the expiry with which a new value ends when this entry, which may be nil, would have.
+func keptExpiry(entry *pb.KeyValue) (Expiry, error) {
+	switch {
+	case entry == nil:
+		return Expiry{}, nil
+	case entry.LeaseOwner != nil:
+		return Expiry{}, invalid("key", "%q is a lease or a lock's claim, whose TTL only a renewal keeps", entry.GetKey())
+	case entry.GetLeaseId() != 0:
+		return Leased(LeaseID(entry.GetLeaseId())), nil
+	case entry.GetExpiresMs() != 0:
+		return Expiry{message: &pb.Expiry{When: &pb.Expiry_AtMs{AtMs: entry.GetExpiresMs()}}}, nil
+	case entry.TtlMs != nil:
+		// Older nodes report only the remaining time.
+		return Expiry{message: &pb.Expiry{When: &pb.Expiry_AfterMs{AfterMs: max(entry.GetTtlMs(), 1)}}}, nil
+	default:
+		return Expiry{}, nil
 	}
 }
 
@@ -76,16 +163,27 @@ func (tx *Tx) write(operation Operation) {
 func (tx *Tx) Get(ctx context.Context, key string) (*Entry, error) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
+	if tx.hasAdded(key) {
+		return nil, errAfterAdd("read", key)
+	}
+	if err := tx.load(ctx, key); err != nil {
+		return nil, err
+	}
+	return tx.see(key), nil
+}
+
+// load reads a key unless the run knows it. It requires the lock, which it releases during the request.
+func (tx *Tx) load(ctx context.Context, key string) error {
 	if !tx.ended && !tx.knows(key) {
 		found, isAhead := tx.ahead[key]
 		if !isAhead {
 			tx.mu.Unlock()
-			told, err := tx.client.get(ctx, key, tx.mode, 0)
+			var err error
+			found, err = tx.client.get(ctx, key, tx.mode, 0)
 			tx.mu.Lock()
 			if err != nil {
-				return nil, err
+				return err
 			}
-			found = entryOf(told)
 		}
 		// Another goroutine may have been quicker.
 		if !tx.ended && !tx.knows(key) {
@@ -94,9 +192,9 @@ func (tx *Tx) Get(ctx context.Context, key string) (*Entry, error) {
 		}
 	}
 	if tx.ended {
-		return nil, tx.errEnded(ctx)
+		return tx.errEnded(ctx)
 	}
-	return tx.see(key), nil
+	return nil
 }
 
 func (tx *Tx) knows(key string) bool {
@@ -118,96 +216,7 @@ func (tx *Tx) see(key string) *Entry {
 		return nil
 	}
 	if found := tx.reads[key]; found != nil {
-		return &Entry{key, bytes.Clone(found.Value), found.Version}
+		return &Entry{key, bytes.Clone(found.GetValue()), Version(found.GetCommitTimestamp())}
 	}
 	return nil
-}
-
-// Scan reads up to 4,000 keys in order, including the transaction's own writes. A concurrent insert into the range is a
-// conflict (no phantoms); with a limit, the protected range ends at the last returned key. In a hash keyspace, the
-// range must be within one {tag}.
-func (tx *Tx) Scan(ctx context.Context, of Keys, limit ...Limit) ([]Entry, error) {
-	most := math.MaxInt32
-	for _, n := range limit {
-		most = min(most, int(n))
-	}
-	if of.bounds().IsEmpty() {
-		return nil, invalid("end", "must come after start")
-	}
-	// Some of what is found may be deleted by the transaction itself.
-	wanted := most
-	if most > 0 && most <= scannedMax {
-		wanted += tx.deletedWithin(of.bounds())
-	}
-	s := scan{client: tx.client, of: of, mode: tx.mode, limit: wanted, pageSize: defaultPageSize, reserve: tx.reserve}
-	if err := s.begin(ctx); err != nil || s.done {
-		return nil, err
-	}
-	if _, together := s.layout.EncodeRange(of.bounds()); !together {
-		const why = "in a hash keyspace, a transaction can scan only one hash tag, such as the prefix {user1}:; otherwise use a snapshot or a range keyspace"
-		return nil, invalid("prefix", why)
-	}
-	var found []*pb.KeyValue
-	pages := 0
-	for ; !s.done && len(found) < wanted; pages++ {
-		page, err := s.page(ctx)
-		if err != nil {
-			return nil, err
-		}
-		if found = append(found, page...); min(len(found), wanted) > scannedMax {
-			return nil, invalid("limit", "a transaction reads at most %d keys of a range; use a snapshot to read more", scannedMax)
-		}
-	}
-	read := of.bounds()
-	if len(found) >= wanted {
-		found = found[:wanted]
-		read.End = string(found[wanted-1].GetKey()) + "\x00"
-	}
-	entries, err := tx.takeIn(ctx, read, found, pages)
-	return entries[:min(len(entries), most)], err
-}
-
-func (tx *Tx) deletedWithin(bounds keys.Range) (deleted int) {
-	tx.mu.Lock()
-	defer tx.mu.Unlock()
-	for key, written := range tx.writes {
-		if written.message.GetPut() == nil && bounds.Contains(key) {
-			deleted++
-		}
-	}
-	return deleted
-}
-
-// takeIn notes all that a range holds, and gives its keys as the transaction sees them.
-func (tx *Tx) takeIn(ctx context.Context, read keys.Range, found []*pb.KeyValue, pages int) ([]Entry, error) {
-	tx.mu.Lock()
-	defer tx.mu.Unlock()
-	if tx.ended {
-		return nil, tx.errEnded(ctx)
-	}
-	tx.requests += pages
-	for _, told := range found {
-		entry := entryOf(told)
-		if before, known := tx.reads[entry.Key]; known || tx.wasScanned(entry.Key) {
-			// A key that has come since an earlier scan must not pass for one that this has seen.
-			tx.outdated = tx.outdated || !sameVersion(before, entry)
-		} else {
-			tx.reads[entry.Key] = entry
-		}
-	}
-	within := slices.AppendSeq(slices.Collect(maps.Keys(tx.reads)), maps.Keys(tx.writes))
-	within = slices.DeleteFunc(within, func(key string) bool { return !read.Contains(key) })
-	slices.Sort(within)
-	var entries []Entry
-	for _, key := range slices.Compact(within) {
-		if entry := tx.see(key); entry != nil {
-			entries = append(entries, *entry)
-		}
-	}
-	tx.ranges = slices.DeleteFunc(tx.ranges, func(other keys.Range) (joined bool) {
-		read, joined = read.Join(other)
-		return joined
-	})
-	tx.ranges = append(tx.ranges, read)
-	return entries, nil
 }

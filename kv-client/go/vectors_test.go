@@ -6,6 +6,8 @@ import (
 	"bytes"
 	"encoding/hex"
 	"encoding/json"
+	"errors"
+	"math/big"
 	"os"
 	"slices"
 	"strconv"
@@ -289,6 +291,70 @@ func TestConsumersReceiveTheSameKeys(t *testing.T) {
 		}
 		if !slices.Equal(delivered, c.Delivered) {
 			t.Errorf("case %d delivers %q", i, delivered)
+		}
+	}
+}
+
+func TestOrderedKeysHaveTheTextsOfTheVectors(t *testing.T) {
+	type part struct {
+		String  *string
+		Integer string
+		Time    *time.Time
+	}
+	for i, c := range vectors[struct {
+		Parts []part
+		Key   *string
+		Bytes *hexadecimal
+		Split []string
+	}](t, "ordered_keys") {
+		if c.Bytes != nil {
+			if split, err := SplitKey(string(*c.Bytes)); !slices.Equal(split, c.Split) || (err != nil) != (c.Split == nil) {
+				t.Errorf("case %d is split into %q, %v", i, split, err)
+			}
+			continue
+		}
+		var parts []any
+		for _, one := range c.Parts {
+			if one.String != nil {
+				parts = append(parts, *one.String)
+			} else if one.Time != nil {
+				parts = append(parts, *one.Time)
+			} else if n, _ := new(big.Int).SetString(one.Integer, 10); n.IsInt64() {
+				parts = append(parts, n.Int64())
+			} else if n.IsUint64() {
+				parts = append(parts, n.Uint64())
+			} else {
+				parts = append(parts, n)
+			}
+		}
+		key, err := JoinKey(parts...)
+		prefix, _ := KeyPrefix(parts...)
+		split, _ := SplitKey(key)
+		if c.Key == nil && !errors.Is(err, ErrInvalidRequest) || c.Key != nil && (key != *c.Key || prefix != key+"/" || !slices.Equal(split, c.Split)) {
+			t.Errorf("case %d gives %q, %q, %q, %v", i, key, prefix, split, err)
+		}
+	}
+}
+
+func TestCursorsHaveTheTextsOfTheVectors(t *testing.T) {
+	for _, c := range vectors[struct {
+		Text  string
+		Bytes *hexadecimal
+	}](t, "cursors") {
+		cursor, err := decodeCursor(c.Text)
+		if (err != nil) != (c.Bytes == nil) || err == nil && (string(cursor) != string(*c.Bytes) || encodeCursor(cursor) != c.Text) {
+			t.Errorf("%q is decoded as %x, %v", c.Text, cursor, err)
+		}
+	}
+}
+
+func TestRedeliveriesWaitAsInTheVectors(t *testing.T) {
+	for _, c := range vectors[struct {
+		Attempt int
+		Delay   int64 `json:"delay_ms"`
+	}](t, "redelivery") {
+		if got := redeliveryBackoff(c.Attempt); got.Milliseconds() != c.Delay {
+			t.Errorf("%+v: got %v", c, got)
 		}
 	}
 }

@@ -1,4 +1,6 @@
 // Cookbook runs one of the recipes of docs/develop/cookbook.md against the nodes in KV_ENDPOINTS: go run ./cookbook lock
+//
+// With `orders KEYSPACE COUNT`, the shop attempts COUNT orders in an empty range keyspace, and leaves its data there.
 package main
 
 import (
@@ -8,9 +10,13 @@ import (
 	"log"
 	"os"
 	"strconv"
+	"time"
 
 	"example.com/kv"
 )
+
+// requestTimeout lets the client's retries outlast the failure of a node.
+const requestTimeout = time.Minute
 
 type recipe struct {
 	run func(context.Context, *kv.Client) error
@@ -25,21 +31,37 @@ var recipes = map[string]recipe{
 	"leaderboard":   {leaderboard, []kv.Keys{kv.Prefix("{board}:")}},
 	"configuration": {configuration, []kv.Keys{kv.Key("config:timeout")}},
 	"outbox":        {outbox, []kv.Keys{kv.Key("order:1001"), kv.Key("order:1002"), kv.Prefix("{outbox}:")}},
+	"orders":        {orders, nil},
 	"ledger":        {ledger, []kv.Keys{kv.Key("{bank}:account:ann"), kv.Key("{bank}:account:bob"), kv.Key("{bank}:transfer:t1")}},
 }
 
 func main() {
 	log.SetFlags(0)
-	if len(os.Args) != 2 || recipes[os.Args[1]].run == nil {
-		log.Fatal("say one of: lock queue cache leaderboard configuration outbox ledger")
+	chosen, ok := choose(os.Args[1:])
+	if !ok {
+		log.Fatal("say one of: lock queue cache leaderboard configuration outbox ledger orders [KEYSPACE COUNT]")
 	}
-	if err := cook(context.Background(), recipes[os.Args[1]]); err != nil {
+	if err := cook(context.Background(), chosen); err != nil {
 		log.Fatal(err)
 	}
 }
 
+func choose(arguments []string) (chosen recipe, ok bool) {
+	switch {
+	case len(arguments) == 1:
+		chosen, ok = recipes[arguments[0]]
+	case len(arguments) == 3 && arguments[0] == "orders":
+		count, err := strconv.Atoi(arguments[2])
+		chosen.run = func(ctx context.Context, client *kv.Client) error {
+			return runShop(ctx, client.Keyspace(arguments[1]), count)
+		}
+		ok = err == nil && count > 0
+	}
+	return chosen, ok
+}
+
 func cook(ctx context.Context, r recipe) error {
-	client, err := kv.Connect(ctx, []string{cmp.Or(os.Getenv("KV_ENDPOINTS"), "127.0.0.1:7001")})
+	client, err := kv.Connect(ctx, []string{cmp.Or(os.Getenv("KV_ENDPOINTS"), "127.0.0.1:7001")}, kv.WithTimeout(requestTimeout))
 	if err != nil {
 		return err
 	}

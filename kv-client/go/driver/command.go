@@ -73,7 +73,10 @@ type command struct {
 	PageSize           *kv.PageSize `json:"page_size"`
 	KeysOnly           bool         `json:"keys_only"`
 	TTL                *millis      `json:"ttl_ms"`
-	Keep               millis       `json:"keep_ms"`
+	UserKeysOnly       bool         `json:"user_keys_only"`
+	Cursor             string
+	KeepTTL            bool   `json:"keep_ttl"`
+	Keep               millis `json:"keep_ms"`
 	Condition          condition
 	Conditions         []condition
 	Operations         []command
@@ -208,6 +211,14 @@ func shown(entry *kv.Entry) object {
 		return nil
 	}
 	return object{"key": text(entry.Key), "value": text(entry.Value), "version": decimal(entry.Version)}
+}
+
+func shownEntries(entries []kv.Entry) []object {
+	all := []object{}
+	for _, entry := range entries {
+		all = append(all, shown(&entry))
+	}
+	return all
 }
 
 func shownEvents(events []kv.Event) (all []object) {

@@ -66,5 +66,5 @@ func (m *member) receive(ctx context.Context) (object, error) {
 		return nil, err
 	}
 	m.delivery.Store(delivery)
-	return object{"events": shownEvents(delivery.Events)}, nil
+	return object{"events": shownEvents(delivery.Events), "attempt": delivery.Attempt}, nil
 }

@@ -132,13 +132,10 @@ func (d *driver) data(ctx context.Context, client *kv.Client, c *command) (objec
 		return object{"entries": all}, err
 	case "scan":
 		return scan(ctx, client, c)
+	case "scan_page":
+		return scanPage(ctx, client, c)
 	case "count":
-		keys, err := c.keys()
-		if err != nil {
-			return nil, err
-		}
-		count, err := client.CountMatching(ctx, keys, string(c.Pattern), c.Read.mode())
-		return object{"count": count}, err
+		return count(ctx, client, c)
 	case "delete_range":
 		result, err := deleteRange(ctx, client, c)
 		return object{"deleted": result.Deleted, "atomic": result.Atomic, "version": decimal(result.Version)}, err
@@ -201,34 +198,6 @@ func deleteRange(ctx context.Context, client *kv.Client, c *command) (kv.RangeDe
 	}
 }
 
-func scan(ctx context.Context, client *kv.Client, c *command) (object, error) {
-	keys, err := c.keys()
-	if err != nil {
-		return nil, err
-	}
-	options := []kv.ScanOption{c.Read.mode(), kv.Matching(c.Pattern)}
-	if c.Limit != nil {
-		options = append(options, *c.Limit)
-	}
-	if c.Reverse {
-		options = append(options, kv.Reverse())
-	}
-	if c.PageSize != nil {
-		options = append(options, *c.PageSize)
-	}
-	if c.KeysOnly {
-		options = append(options, kv.KeysOnly())
-	}
-	all := []object{}
-	for entry, err := range client.Scan(ctx, keys, options...) {
-		if err != nil {
-			return nil, err
-		}
-		all = append(all, shown(&entry))
-	}
-	return object{"entries": all}, nil
-}
-
 func (d *driver) batch(ctx context.Context, client *kv.Client, c *command) (object, error) {
 	var steps []kv.Step
 	for _, condition := range c.Conditions {
@@ -239,7 +208,7 @@ func (d *driver) batch(ctx context.Context, client *kv.Client, c *command) (obje
 	}
 	for _, operation := range c.Operations {
 		if operation.Delta != nil {
-			steps = append(steps, d.add(&operation))
+			steps = append(steps, kv.Add(operation.key(), *operation.Delta, d.addOptions(&operation)...))
 		} else if operation.Value == nil {
 			steps = append(steps, kv.Delete(operation.key()))
 		} else {
@@ -264,7 +233,7 @@ func (d *driver) batch(ctx context.Context, client *kv.Client, c *command) (obje
 	return done, err
 }
 
-func (d *driver) add(c *command) kv.Operation {
+func (d *driver) addOptions(c *command) []kv.AddOption {
 	options := []kv.AddOption{d.expiry(c)}
 	if c.Min != nil {
 		options = append(options, kv.AtLeast(*c.Min))
@@ -272,7 +241,7 @@ func (d *driver) add(c *command) kv.Operation {
 	if c.Max != nil {
 		options = append(options, kv.AtMost(*c.Max))
 	}
-	return kv.Add(c.key(), *c.Delta, options...)
+	return options
 }
 
 func (d *driver) watch(ctx context.Context, c *command) (object, error) {

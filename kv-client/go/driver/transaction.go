@@ -90,25 +90,42 @@ func (d *driver) inTransaction(c *command) (object, error) {
 		if err != nil {
 			return nil, err
 		}
+		scan := tx.Scan
 		if c.Reverse {
-			return nil, unsayable("reverse: a transaction scans in ascending order")
+			scan = tx.ScanReverse
 		}
 		var limit []kv.Limit
 		if c.Limit != nil {
 			limit = append(limit, *c.Limit)
 		}
-		entries, err := tx.Scan(ctx, keys, limit...)
-		all := []object{}
-		for _, entry := range entries {
-			all = append(all, shown(&entry))
-		}
-		return object{"entries": all}, err
+		entries, err := scan(ctx, keys, limit...)
+		return object{"entries": shownEntries(entries)}, err
 	case "put":
+		if c.KeepTTL && (c.TTL != nil || c.Lease != "") {
+			return nil, unsayable("keep_ttl: cannot be combined with a TTL or a lease")
+		} else if c.KeepTTL {
+			return nil, tx.PutKeepTTL(ctx, c.key(), c.value())
+		}
 		tx.Put(c.key(), c.value(), d.expiry(c))
+	case "add":
+		tx.Add(c.key(), *c.Delta, d.addOptions(c)...)
+	case "require":
+		tx.Require(d.required(c))
 	case "delete":
 		tx.Delete(c.key())
 	default:
 		log.Fatalf("a transaction has no op %q", c.Op)
 	}
 	return nil, nil
+}
+
+func (d *driver) required(c *command) kv.Condition {
+	switch {
+	case c.Guard != "":
+		return d.locks.get(c.Guard).Guard()
+	case c.Lease != "":
+		return d.leases.get(c.Lease).Guard()
+	default:
+		return c.Condition.made()
+	}
 }

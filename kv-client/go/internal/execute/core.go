@@ -69,7 +69,13 @@ type Core struct {
 type Scope struct {
 	*Core
 	Name string
+	*routeCache
+	// boundTo has the identity of the only keyspace that requests may reach. If it is nil, they follow the name.
+	boundTo *routes.Routes
+}
 
+// routeCache is shared by a scope and the scopes that are bound from it.
+type routeCache struct {
 	routes atomic.Pointer[routes.Routes]
 	// changing is held to replace routes, and to begin or end a fetch.
 	changing sync.Mutex
@@ -98,7 +104,7 @@ func (c *Core) Keyspace(name string) *Scope {
 	defer c.mu.Unlock()
 	scope := c.scopes[name]
 	if scope == nil {
-		scope = &Scope{Core: c, Name: name}
+		scope = &Scope{Core: c, Name: name, routeCache: new(routeCache)}
 		if len(c.scopes) < keyspacesMax {
 			c.scopes[name] = scope
 		}

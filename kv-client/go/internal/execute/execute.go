@@ -78,7 +78,7 @@ type Answer struct {
 
 // Execute sends a request until it succeeds or cannot be retried.
 func (s *Scope) Execute(ctx context.Context, kind Kind, target Target, message Message) (Answer, *Failure) {
-	header := &pb.RequestHeader{Keyspace: s.wireName()}
+	header := &pb.RequestHeader{Keyspace: s.wireName(), KeyspaceIdentity: s.identity()}
 	r := request{Scope: s, course: s.newCourse(ctx), kind: kind, target: target, call: message(header), header: header}
 	r.turn, r.attemptTimeout = rand.IntN(1<<16), s.options.AttemptTimeout
 	finishes := make([]func(int, *Failure), len(s.options.Hooks))
@@ -150,6 +150,9 @@ func (r *request) aim(ctx context.Context, deadline time.Time) (*routes.Route, c
 
 // locate gives the shard that holds the target; nil in a hole.
 func (r *request) locate(known *routes.Routes) (*routes.Route, *fault.Fault) {
+	if f := r.checkNotReplaced(known); f != nil {
+		return nil, f
+	}
 	if r.target.Encoded {
 		return known.At(r.target.Key), nil
 	}
@@ -285,7 +288,8 @@ func (r *request) recover(ctx context.Context, f *fault.Fault, asked choice) *Fa
 	r.learn(f, asked)
 	r.turn++
 	r.Pool.Sleep(ctx, min(decision.Pause(), time.Until(r.deadline)))
-	if decision.Step == retry.Refresh {
+	// NOT_READY is also a node's answer if it knows another keyspace than the one that a request is bound to.
+	if decision.Step == retry.Refresh || r.boundTo != nil && f.Reason == fault.NotReady {
 		// If the refresh fails, keep using the cached routes, unless the keyspace was deleted.
 		_, missing := r.refresh(ctx, within(r.deadline, r.options.AttemptTimeout))
 		if f.Reason == fault.ShardNotFound && missing != nil && missing.Reason == fault.KeyspaceNotFound {

@@ -59,6 +59,7 @@ const (
 	NotReady         = "NOT_READY"
 	OutcomeUnknown   = "OUTCOME_UNKNOWN"
 	Overloaded       = "OVERLOADED"
+	Refused          = "REFUSED"
 	ShardNotFound    = "SHARD_NOT_FOUND"
 	StaleRoute       = "STALE_ROUTE"
 	Unauthenticated  = "UNAUTHENTICATED"
@@ -68,7 +69,7 @@ const (
 var retries = map[string]Retry{
 	InvalidRequest: Never, "DEADLINE_MISSING": Never, KeyspaceNotFound: Never, "NOT_FOUND": Never, "ALREADY_EXISTS": Never,
 	ClusterMismatch: Never, "CURSOR_MISMATCH": Never, CrossShard: Never, "SESSION_STALE": Never, "SNAPSHOT_UNAVAILABLE": Never,
-	"POSITION_COLLECTED": Never, "CONFLICT": Never, "REFUSED": Never, "KEYSPACE_CLOSED": Never, Unauthenticated: Never,
+	"POSITION_COLLECTED": Never, "CONFLICT": Never, Refused: Never, "KEYSPACE_CLOSED": Never, Unauthenticated: Never,
 	"PERMISSION_DENIED": Never,
 
 	"LOCKED": Here, "CLOCK_AHEAD": Here, Overloaded: Here,
@@ -192,7 +193,7 @@ func read(code codes.Code, message string, details []*anypb.Any) *Fault {
 		return f
 	}
 	if info.GetReason() == "INVALID_REQUEST" && strings.Contains(message, unknownOperation) {
-		return &Fault{Reason: "REFUSED", Code: code, Message: addsUnsupported, Retry: Never}
+		return &Fault{Reason: Refused, Code: code, Message: addsUnsupported, Retry: Never}
 	}
 	f := &Fault{Reason: info.GetReason(), Code: code, Message: message, Retry: retry}
 	f.MayBeApplied = info.GetMetadata()["outcome"] != "NOT_APPLIED"

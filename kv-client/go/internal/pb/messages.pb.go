@@ -2914,29 +2914,30 @@ func (x *WatchBlocked) GetBytes() uint64 {
 }
 
 type Keyspace struct {
-	state                 protoimpl.MessageState `protogen:"open.v1"`
-	KeyspaceId            uint32                 `protobuf:"varint,1,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
-	Name                  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Kind                  KeyspaceKind           `protobuf:"varint,3,opt,name=kind,proto3,enum=example.kv.internal.KeyspaceKind" json:"kind,omitempty"`
-	Replicas              uint32                 `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
-	RetentionSeconds      uint64                 `protobuf:"varint,5,opt,name=retention_seconds,json=retentionSeconds,proto3" json:"retention_seconds,omitempty"`
-	State                 KeyspaceState          `protobuf:"varint,6,opt,name=state,proto3,enum=example.kv.internal.KeyspaceState" json:"state,omitempty"`
-	Epoch                 uint64                 `protobuf:"varint,7,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	TenantId              uint64                 `protobuf:"varint,8,opt,name=tenant_id,json=tenantId,proto3" json:"tenant_id,omitempty"`
-	Audit                 AuditLevel             `protobuf:"varint,9,opt,name=audit,proto3,enum=example.kv.internal.AuditLevel" json:"audit,omitempty"`
-	MaxAgeSeconds         uint64                 `protobuf:"varint,10,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
-	Split                 SplitMode              `protobuf:"varint,11,opt,name=split,proto3,enum=example.kv.internal.SplitMode" json:"split,omitempty"`
-	SplitBytes            uint64                 `protobuf:"varint,12,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`
-	LeaderZones           []string               `protobuf:"bytes,13,rep,name=leader_zones,json=leaderZones,proto3" json:"leader_zones,omitempty"`
-	FirstRetentionSeconds *uint64                `protobuf:"varint,14,opt,name=first_retention_seconds,json=firstRetentionSeconds,proto3,oneof" json:"first_retention_seconds,omitempty"`
-	Link                  *KeyspaceLink          `protobuf:"bytes,15,opt,name=link,proto3" json:"link,omitempty"`
-	Lineage               *KeyspaceLineage       `protobuf:"bytes,16,opt,name=lineage,proto3" json:"lineage,omitempty"`
-	Etcd                  *EtcdKeyspace          `protobuf:"bytes,17,opt,name=etcd,proto3" json:"etcd,omitempty"`
-	IsRedisCopy           bool                   `protobuf:"varint,18,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
-	FastFailover          bool                   `protobuf:"varint,19,opt,name=fast_failover,json=fastFailover,proto3" json:"fast_failover,omitempty"`
-	FormerVoters          []*VoterSet            `protobuf:"bytes,20,rep,name=former_voters,json=formerVoters,proto3" json:"former_voters,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	state                   protoimpl.MessageState `protogen:"open.v1"`
+	KeyspaceId              uint32                 `protobuf:"varint,1,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
+	Name                    string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Kind                    KeyspaceKind           `protobuf:"varint,3,opt,name=kind,proto3,enum=example.kv.internal.KeyspaceKind" json:"kind,omitempty"`
+	Replicas                uint32                 `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	RetentionSeconds        uint64                 `protobuf:"varint,5,opt,name=retention_seconds,json=retentionSeconds,proto3" json:"retention_seconds,omitempty"`
+	State                   KeyspaceState          `protobuf:"varint,6,opt,name=state,proto3,enum=example.kv.internal.KeyspaceState" json:"state,omitempty"`
+	Epoch                   uint64                 `protobuf:"varint,7,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	TenantId                uint64                 `protobuf:"varint,8,opt,name=tenant_id,json=tenantId,proto3" json:"tenant_id,omitempty"`
+	Audit                   AuditLevel             `protobuf:"varint,9,opt,name=audit,proto3,enum=example.kv.internal.AuditLevel" json:"audit,omitempty"`
+	MaxAgeSeconds           uint64                 `protobuf:"varint,10,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
+	Split                   SplitMode              `protobuf:"varint,11,opt,name=split,proto3,enum=example.kv.internal.SplitMode" json:"split,omitempty"`
+	SplitBytes              uint64                 `protobuf:"varint,12,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`
+	LeaderZones             []string               `protobuf:"bytes,13,rep,name=leader_zones,json=leaderZones,proto3" json:"leader_zones,omitempty"`
+	FirstRetentionSeconds   *uint64                `protobuf:"varint,14,opt,name=first_retention_seconds,json=firstRetentionSeconds,proto3,oneof" json:"first_retention_seconds,omitempty"`
+	Link                    *KeyspaceLink          `protobuf:"bytes,15,opt,name=link,proto3" json:"link,omitempty"`
+	Lineage                 *KeyspaceLineage       `protobuf:"bytes,16,opt,name=lineage,proto3" json:"lineage,omitempty"`
+	Etcd                    *EtcdKeyspace          `protobuf:"bytes,17,opt,name=etcd,proto3" json:"etcd,omitempty"`
+	IsRedisCopy             bool                   `protobuf:"varint,18,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
+	FastFailover            bool                   `protobuf:"varint,19,opt,name=fast_failover,json=fastFailover,proto3" json:"fast_failover,omitempty"`
+	FormerVoters            []*VoterSet            `protobuf:"bytes,20,rep,name=former_voters,json=formerVoters,proto3" json:"former_voters,omitempty"`
+	IsRetentionForConsumers bool                   `protobuf:"varint,21,opt,name=is_retention_for_consumers,json=isRetentionForConsumers,proto3" json:"is_retention_for_consumers,omitempty"`
+	unknownFields           protoimpl.UnknownFields
+	sizeCache               protoimpl.SizeCache
 }
 
 func (x *Keyspace) Reset() {
@@ -3107,6 +3108,13 @@ func (x *Keyspace) GetFormerVoters() []*VoterSet {
 		return x.FormerVoters
 	}
 	return nil
+}
+
+func (x *Keyspace) GetIsRetentionForConsumers() bool {
+	if x != nil {
+		return x.IsRetentionForConsumers
+	}
+	return false
 }
 
 type KeyspaceListing struct {
@@ -3544,6 +3552,7 @@ type ScanRequest struct {
 	CountOnly     bool                   `protobuf:"varint,11,opt,name=count_only,json=countOnly,proto3" json:"count_only,omitempty"`
 	PageBytes     *uint32                `protobuf:"varint,12,opt,name=page_bytes,json=pageBytes,proto3,oneof" json:"page_bytes,omitempty"`
 	RouteKey      []byte                 `protobuf:"bytes,13,opt,name=route_key,json=routeKey,proto3,oneof" json:"route_key,omitempty"`
+	UserKeysOnly  bool                   `protobuf:"varint,14,opt,name=user_keys_only,json=userKeysOnly,proto3" json:"user_keys_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3667,6 +3676,13 @@ func (x *ScanRequest) GetRouteKey() []byte {
 		return x.RouteKey
 	}
 	return nil
+}
+
+func (x *ScanRequest) GetUserKeysOnly() bool {
+	if x != nil {
+		return x.UserKeysOnly
+	}
+	return false
 }
 
 type ParticipateRequest struct {
@@ -4726,6 +4742,7 @@ type ScanResponse struct {
 	Reverse       bool                   `protobuf:"varint,5,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	Examined      uint32                 `protobuf:"varint,6,opt,name=examined,proto3" json:"examined,omitempty"`
 	Covered       *ScannedRange          `protobuf:"bytes,7,opt,name=covered,proto3" json:"covered,omitempty"`
+	UserKeysOnly  bool                   `protobuf:"varint,8,opt,name=user_keys_only,json=userKeysOnly,proto3" json:"user_keys_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4807,6 +4824,13 @@ func (x *ScanResponse) GetCovered() *ScannedRange {
 		return x.Covered
 	}
 	return nil
+}
+
+func (x *ScanResponse) GetUserKeysOnly() bool {
+	if x != nil {
+		return x.UserKeysOnly
+	}
+	return false
 }
 
 type ParticipateResponse struct {
@@ -7681,7 +7705,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12.\n" +
 	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"$\n" +
 	"\fWatchBlocked\x12\x14\n" +
-	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\"\x99\a\n" +
+	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\"\xd6\a\n" +
 	"\bKeyspace\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\rR\n" +
 	"keyspaceId\x12\x12\n" +
@@ -7705,7 +7729,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x04etcd\x18\x11 \x01(\v2!.example.kv.internal.EtcdKeyspaceR\x04etcd\x12\"\n" +
 	"\ris_redis_copy\x18\x12 \x01(\bR\visRedisCopy\x12#\n" +
 	"\rfast_failover\x18\x13 \x01(\bR\ffastFailover\x12B\n" +
-	"\rformer_voters\x18\x14 \x03(\v2\x1d.example.kv.internal.VoterSetR\fformerVotersB\x1a\n" +
+	"\rformer_voters\x18\x14 \x03(\v2\x1d.example.kv.internal.VoterSetR\fformerVoters\x12;\n" +
+	"\x1ais_retention_for_consumers\x18\x15 \x01(\bR\x17isRetentionForConsumersB\x1a\n" +
 	"\x18_first_retention_seconds\"d\n" +
 	"\x0fKeyspaceListing\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\x12\x16\n" +
@@ -7742,7 +7767,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"conditions\x12C\n" +
 	"\n" +
 	"operations\x18\x03 \x03(\v2#.example.kv.internal.WriteOperationR\n" +
-	"operations\"\xc7\x03\n" +
+	"operations\"\xed\x03\n" +
 	"\vScanRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -7759,7 +7784,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"count_only\x18\v \x01(\bR\tcountOnly\x12\"\n" +
 	"\n" +
 	"page_bytes\x18\f \x01(\rH\x00R\tpageBytes\x88\x01\x01\x12 \n" +
-	"\troute_key\x18\r \x01(\fH\x01R\brouteKey\x88\x01\x01B\r\n" +
+	"\troute_key\x18\r \x01(\fH\x01R\brouteKey\x88\x01\x01\x12$\n" +
+	"\x0euser_keys_only\x18\x0e \x01(\bR\fuserKeysOnlyB\r\n" +
 	"\v_page_bytesB\f\n" +
 	"\n" +
 	"_route_key\"\xa9\x06\n" +
@@ -7853,7 +7879,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\acurrent\x18\x05 \x01(\v2\x1d.example.kv.internal.KeyValueR\acurrent\x12\x18\n" +
 	"\adeleted\x18\x06 \x01(\rR\adeleted\x12\x16\n" +
 	"\x06values\x18\a \x03(\x12R\x06values\x12L\n" +
-	"\x0fbound_violation\x18\b \x01(\v2#.example.kv.internal.BoundViolationR\x0eboundViolation\"\xb4\x02\n" +
+	"\x0fbound_violation\x18\b \x01(\v2#.example.kv.internal.BoundViolationR\x0eboundViolation\"\xda\x02\n" +
 	"\fScanResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x127\n" +
 	"\aentries\x18\x02 \x03(\v2\x1d.example.kv.internal.KeyValueR\aentries\x12\x16\n" +
@@ -7861,7 +7887,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x05count\x18\x04 \x01(\x04H\x00R\x05count\x88\x01\x01\x12\x18\n" +
 	"\areverse\x18\x05 \x01(\bR\areverse\x12\x1a\n" +
 	"\bexamined\x18\x06 \x01(\rR\bexamined\x12;\n" +
-	"\acovered\x18\a \x01(\v2!.example.kv.internal.ScannedRangeR\acoveredB\b\n" +
+	"\acovered\x18\a \x01(\v2!.example.kv.internal.ScannedRangeR\acovered\x12$\n" +
+	"\x0euser_keys_only\x18\b \x01(\bR\fuserKeysOnlyB\b\n" +
 	"\x06_count\"\xd9\x03\n" +
 	"\x13ParticipateResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x12;\n" +

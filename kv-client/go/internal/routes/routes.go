@@ -31,7 +31,15 @@ type Route struct {
 // Routes are those of one keyspace at one moment.
 type Routes struct {
 	Layout keys.Layout
-	Shards []*Route
+	// Generation is nil if the node is too old to report it.
+	Generation *uint64
+	Shards     []*Route
+}
+
+// Replaces reports whether the keyspace was recreated or recovered since the earlier routes were listed.
+func (r *Routes) Replaces(earlier *Routes) bool {
+	isLaterGeneration := r.Generation != nil && earlier.Generation != nil && *r.Generation > *earlier.Generation
+	return r.Layout.Keyspace > earlier.Layout.Keyspace || isLaterGeneration
 }
 
 // New reads a node's answer. The lanes of previous, which may be nil, go on, and so do its routes where that node is
@@ -67,7 +75,7 @@ func New(answer *pb.ListRoutesResponse, previous *Routes) (*Routes, *fault.Fault
 		}
 		received = inOrder(newer)
 	}
-	return &Routes{keys.Layout{Keyspace: answer.GetKeyspaceId(), Hashed: answer.GetHashed()}, received}, nil
+	return &Routes{keys.Layout{Keyspace: answer.GetKeyspaceId(), Hashed: answer.GetHashed()}, answer.Generation, received}, nil
 }
 
 func newRoute(received *pb.ShardRoute, before *Route) *Route {
@@ -135,5 +143,5 @@ func (r *Routes) mergeOne(received *pb.ShardRoute) *Routes {
 		return r
 	}
 	others := slices.DeleteFunc(slices.Clone(r.Shards), route.collides)
-	return &Routes{r.Layout, inOrder(append(others, route))}
+	return &Routes{r.Layout, r.Generation, inOrder(append(others, route))}
 }
