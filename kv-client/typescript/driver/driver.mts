@@ -23,6 +23,7 @@ import {
     condition,
     entry,
     event,
+    integer,
     type Message,
     mode,
     modeName,
@@ -67,14 +68,38 @@ function lifetime(m: Message) {
     return { ttlMs: m.ttl_ms, lease: m.lease === undefined ? undefined : leases.get(m.lease) };
 }
 
+function selection(m: Message) {
+    return { ...bounds(m), pattern: bytes(m.pattern), userKeysOnly: m.user_keys_only, ...reading(m) };
+}
+
+function listing(m: Message) {
+    return { ...selection(m), limit: m.limit, keysOnly: m.keys_only, reverse: m.reverse };
+}
+
+function required(m: Message) {
+    if (m.guard !== undefined) {
+        return locks.of(m.guard).guard;
+    }
+    return m.lease === undefined ? condition(m.condition) : leases.of(m.lease).guard;
+}
+
 function entries(found: (Entry | undefined)[]): object {
     return { entries: found.map(entry) };
 }
 
 const own: Record<string, (steered: Steered, m: Message) => Promise<object | undefined> | undefined> = {
     get: async ({ transaction }, m) => ({ entry: entry(await transaction.get(bytes(m.key))) }),
-    scan: async ({ transaction }, m) => entries(await transaction.scan({ ...bounds(m), limit: m.limit })),
-    put: ({ transaction }, m) => void transaction.put(bytes(m.key), bytes(m.value), lifetime(m)),
+    scan: async ({ transaction }, m) =>
+        entries(await transaction.scan({ ...bounds(m), limit: m.limit, reverse: m.reverse })),
+    put: ({ transaction }, m) =>
+        void transaction.put(bytes(m.key), bytes(m.value), { ...lifetime(m), keepTtl: m.keep_ttl }),
+    add: ({ transaction }, m) =>
+        void transaction.add(bytes(m.key), BigInt(m.delta), {
+            min: integer(m.min),
+            max: integer(m.max),
+            ttlMs: m.ttl_ms,
+        }),
+    require: ({ transaction }, m) => void transaction.require(required(m)),
     delete: ({ transaction }, m) => void transaction.delete(bytes(m.key)),
     end: async (steered, m) => {
         const state = await steered.end(m.fail === true);
@@ -118,22 +143,18 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
     get_many: async (m) => entries(await keys(m).getMany(m.keys.map(bytes), reading(m))),
     async scan(m) {
         const found: Entry[] = [];
-        const wanted = {
-            ...bounds(m),
-            pattern: bytes(m.pattern),
-            limit: m.limit,
-            pageSize: m.page_size,
-            keysOnly: m.keys_only,
-            reverse: m.reverse,
-        };
-        for await (const one of keys(m).scan({ ...wanted, ...reading(m) })) {
+        for await (const one of keys(m).scan({ ...listing(m), pageSize: m.page_size })) {
             found.push(one);
         }
         return entries(found);
     },
+    async scan_page(m) {
+        const page = await keys(m).scanPage({ ...listing(m), cursor: m.cursor });
+        return { ...entries(page.entries), cursor: page.cursor ?? null };
+    },
     put: async (m) => ({ version: await keys(m).put(bytes(m.key), bytes(m.value), { ...options(m), ...lifetime(m) }) }),
     delete: (m) => keys(m).delete(bytes(m.key), options(m)),
-    count: async (m) => ({ count: await keys(m).count({ ...bounds(m), pattern: bytes(m.pattern), ...reading(m) }) }),
+    count: async (m) => ({ count: await keys(m).count(selection(m)) }),
     delete_range(m) {
         const wanted = { ...options(m), dryRun: m.dry_run };
         if (m.all) {
@@ -188,7 +209,7 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
             ...options(m),
             key,
             after,
-            afterVersion: m.after_version === undefined ? undefined : BigInt(m.after_version),
+            afterVersion: integer(m.after_version),
             keysOnly: m.keys_only,
             previous: m.previous,
         });
@@ -243,7 +264,7 @@ const ops: Record<string, (m: Message) => Promise<unknown>> = {
         if (delivery) {
             deliveries.set(m.consumer, delivery);
         }
-        return { events: delivery?.events.map(event) ?? null };
+        return { events: delivery?.events.map(event) ?? null, attempt: delivery?.attempt };
     },
     acknowledge: async (m) => void (await deliveries.of(m.consumer).acknowledge()),
     leave: (m) => consumers.of(m.consumer).leave(),

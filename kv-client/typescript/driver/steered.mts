@@ -1,17 +1,17 @@
 // An interactive transaction, whose function waits for the driver's "end" command.
 
-import type { CallOptions, Keyspace, Transaction } from "kv-client";
+import type { ActiveTransaction, CallOptions, Keyspace } from "kv-client";
 
 export type State = { state: "running" } | { state: "failed" } | { state: "committed"; version: bigint };
 
 class CallersError extends Error {}
 
 export class Steered {
-    #run: { transaction: Transaction; end: (fails: boolean) => void } | undefined;
+    #run: { transaction: ActiveTransaction; end: (fails: boolean) => void } | undefined;
     #onRun: (() => void) | undefined;
     #ended: Promise<State> | undefined;
 
-    get transaction(): Transaction {
+    get transaction(): ActiveTransaction {
         if (!this.#run) {
             throw new Error("the transaction has not begun");
         }
@@ -20,7 +20,7 @@ export class Steered {
 
     begin(keyspace: Keyspace, options: CallOptions): Promise<State> {
         const running = this.#nextRun();
-        const work = async (transaction: Transaction): Promise<void> => {
+        const work = async (transaction: ActiveTransaction): Promise<void> => {
             const fails = await new Promise<boolean>((end) => {
                 this.#run = { transaction, end };
                 this.#onRun?.();

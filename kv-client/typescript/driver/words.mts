@@ -39,6 +39,11 @@ export interface Message {
     limit?: number;
     page_size?: number;
     keys_only?: boolean;
+    user_keys_only?: boolean;
+    cursor?: string;
+    keep_ttl?: boolean;
+    min?: string;
+    max?: string;
     ttl_ms?: number;
     keep_ms?: number;
     condition: ConditionWords;
@@ -80,6 +85,10 @@ export function text(data: Buffer): string {
     return data.toString("latin1");
 }
 
+export function integer(decimal: string | undefined): bigint | undefined {
+    return decimal === undefined ? undefined : BigInt(decimal);
+}
+
 export function entry(found: Entry | undefined): object | null {
     return found ? { key: text(found.key), value: text(found.value), version: found.version } : null;
 }
@@ -110,8 +119,7 @@ export function condition({ key, value, version, exists }: ConditionWords): Cond
 
 export function operation({ key, value, ttl_ms, delta, min, max }: Message["operations"][number]): Operation | Add {
     if (delta !== undefined) {
-        const bound = (limit?: string) => (limit === undefined ? undefined : BigInt(limit));
-        return { add: bytes(key), delta: BigInt(delta), min: bound(min), max: bound(max), ttlMs: ttl_ms };
+        return { add: bytes(key), delta: BigInt(delta), min: integer(min), max: integer(max), ttlMs: ttl_ms };
     }
     return value === undefined ? { delete: bytes(key) } : { put: bytes(key), value: bytes(value), ttlMs: ttl_ms };
 }

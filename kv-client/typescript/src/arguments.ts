@@ -4,7 +4,18 @@
 // so all attempts send the same data even if the caller modifies its buffer.
 
 import { isUint8Array } from "node:util/types";
-import type { Add, Batch, Bounds, Condition, Data, Entry, Lifetime, Operation, Read } from "./data.js";
+import type {
+    Add,
+    Bounds,
+    Condition,
+    Data,
+    Entry,
+    JsonBatch,
+    JsonCondition,
+    Lifetime,
+    Operation,
+    Read,
+} from "./data.js";
 import { invalid } from "./errors.js";
 import { FIELDS } from "./fields.js";
 import * as pb from "./generated/kv/v1/kv.js";
@@ -139,7 +150,7 @@ export function toInt64(field: string, given: number | bigint): bigint {
     return amount;
 }
 
-export function checkUint64(field: string, number: bigint): bigint {
+function checkUint64(field: string, number: bigint): bigint {
     if (typeof number !== "bigint" || BigInt.asUintN(64, number) !== number) {
         throw invalid(
             field,
@@ -147,6 +158,16 @@ export function checkUint64(field: string, number: bigint): bigint {
         );
     }
     return number;
+}
+
+/** Also accepts the decimal text that a version becomes in JSON. A number is refused, because it has lost digits. */
+export function toVersion(field: string, given: bigint | string): bigint {
+    const version = typeof given === "string" && /^(0|[1-9]\d{0,19})$/.test(given) ? BigInt(given) : given;
+    if (typeof version !== "bigint" || BigInt.asUintN(64, version) !== version) {
+        const found = typeof version === "bigint" ? version : kindOf(version);
+        throw invalid(field, `must be a bigint from 0 to 2^64 - 1, or its decimal text, is ${found}`);
+    }
+    return version;
 }
 
 export function toRead(read: Read | undefined): pb.ReadOptions {
@@ -173,7 +194,7 @@ export function toRead(read: Read | undefined): pb.ReadOptions {
             return {
                 ...LINEARIZABLE,
                 consistency: CONSISTENCY_SNAPSHOT,
-                snapshotTimestamp: checkUint64("read.at", read.at),
+                snapshotTimestamp: toVersion("read.at", read.at),
             };
         default:
             throw invalid("read.mode", 'must be "linearizable", "lease", "stale" or "snapshot"');
@@ -190,8 +211,8 @@ export function toExpiry({ ttlMs, lease }: Lifetime = {}): pb.Expiry | undefined
     return { when: { $case: "leaseId", value: checkUint64("lease", typeof lease === "object" ? lease?.id : lease) } };
 }
 
-export function toCondition(condition: Condition, field: string): pb.Condition {
-    const { key, value, version, exists }: { key: Data; value?: Data; version?: bigint; exists?: boolean } =
+export function toCondition(condition: Condition | JsonCondition, field: string): pb.Condition {
+    const { key, value, version, exists }: { key: Data; value?: Data; version?: bigint | string; exists?: boolean } =
         checkObject(field, condition, FIELDS.condition);
     const bytes = toKey(key, `${field}.key`);
     if ([value, version, exists].filter((expected) => expected !== undefined).length !== 1) {
@@ -201,7 +222,7 @@ export function toCondition(condition: Condition, field: string): pb.Condition {
         return { key: bytes, expected: { $case: "value", value: toValue(value, `${field}.value`) } };
     }
     if (version !== undefined) {
-        return { key: bytes, expected: { $case: "commitTimestamp", value: checkUint64(`${field}.version`, version) } };
+        return { key: bytes, expected: { $case: "commitTimestamp", value: toVersion(`${field}.version`, version) } };
     }
     if (typeof exists !== "boolean") {
         throw invalid(`${field}.exists`, `must be true or false, is ${kindOf(exists)}`);
@@ -209,7 +230,7 @@ export function toCondition(condition: Condition, field: string): pb.Condition {
     return { key: bytes, expected: { $case: "exists", value: exists } };
 }
 
-export function toWrites(writes: Batch): { conditions: pb.Condition[]; operations: pb.WriteOperation[] } {
+export function toWrites(writes: JsonBatch): { conditions: pb.Condition[]; operations: pb.WriteOperation[] } {
     const { conditions = [], operations } = checkObject("batch", writes, FIELDS.batch);
     return {
         conditions: checkList("conditions", conditions).map((item, index) => toCondition(item, `conditions[${index}]`)),
@@ -221,13 +242,14 @@ function isAdd(operation: Operation | Add): operation is Add {
     return "add" in Object(operation);
 }
 
-function toAdd(operation: Add, field: string): pb.AddOperation {
-    const { add, delta, min, max } = checkObject(field, operation, FIELDS.add);
+/** `path` precedes the names of the fields in errors. */
+export function toAdd(key: Buffer, operation: Omit<Add, "add">, path: string): pb.AddOperation {
+    const { delta, min, max } = operation;
     return {
-        key: toKey(add, `${field}.add`),
-        delta: toInt64(`${field}.delta`, delta),
-        min: min === undefined ? undefined : toInt64(`${field}.min`, min),
-        max: max === undefined ? undefined : toInt64(`${field}.max`, max),
+        key,
+        delta: toInt64(`${path}delta`, delta),
+        min: min === undefined ? undefined : toInt64(`${path}min`, min),
+        max: max === undefined ? undefined : toInt64(`${path}max`, max),
         expiry: toExpiry(operation),
         position: 0,
     };
@@ -235,7 +257,8 @@ function toAdd(operation: Add, field: string): pb.AddOperation {
 
 function toOperation(operation: Operation | Add, field: string): pb.WriteOperation {
     if (isAdd(operation)) {
-        return { operation: { $case: "add", value: toAdd(operation, field) } };
+        const key = toKey(checkObject(field, operation, FIELDS.add).add, `${field}.add`);
+        return { operation: { $case: "add", value: toAdd(key, operation, `${field}.`) } };
     }
     if ("put" in checkObject(field, operation, FIELDS.operation) === "delete" in operation) {
         throw invalid(field, "needs either put and value, or delete, or add and delta");

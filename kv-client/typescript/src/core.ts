@@ -8,6 +8,7 @@ import { AbortError, ClosedError, type Progress } from "./errors.js";
 import * as pb from "./generated/kv/v1/kv.js";
 import type { Observers } from "./hooks.js";
 import { ATTEMPT_MS_MAX } from "./limits.js";
+import type { WatchMemory } from "./requests/watch-buffer.js";
 import type { Routes } from "./routes.js";
 import { Lane } from "./session.js";
 
@@ -27,6 +28,7 @@ export class Core {
     readonly budget: Budget = new Budget();
     /** Of writes over several shards, or each shard would get to know the lane of each other. */
     readonly lane: Lane = new Lane();
+    readonly watchMemory: WatchMemory = { bytes: 0 };
     /** Empty until a node has told it. */
     clusterId: string;
     /** The highest timestamp that a node told: what is written from then on gets a later one, in whatever shard. */
@@ -91,6 +93,7 @@ export class Core {
             maintenance: false,
             usesDiskReserve: false,
             ingest: false,
+            keyspaceIdentity: undefined,
             responseBytesMax: 0,
             trace: undefined,
         };

@@ -56,6 +56,8 @@ export interface Bounds {
 export interface CountOptions extends Bounds, ReadOptions {
     /** Keeps only the keys that match a glob with `*`, `?`, `[a-z]`, `[^a]` and backslash escapes. */
     readonly pattern?: Data | undefined;
+    /** Omits the internal rows of leases, locks, consumer groups and replication. An older node causes `REFUSED`. */
+    readonly userKeysOnly?: boolean | undefined;
 }
 
 export interface ScanOptions extends CountOptions {
@@ -66,6 +68,24 @@ export interface ScanOptions extends CountOptions {
     readonly keysOnly?: boolean | undefined;
     /** Returns keys in descending order. Needs a range keyspace. */
     readonly reverse?: boolean | undefined;
+}
+
+/**
+ * All pages of a listing must have the same bounds, `pattern`, `keysOnly`, `reverse` and `read`. The timeout covers the
+ * whole page.
+ */
+export interface ScanPageOptions extends Omit<ScanOptions, "limit" | "pageSize"> {
+    /** The number of entries of a full page: 1 to 10,000, by default 100. */
+    readonly limit?: number | undefined;
+    /** The `cursor` of the previous page, from any process. Undefined, null or empty for the first page. */
+    readonly cursor?: string | null | undefined;
+}
+
+export interface ScanPage {
+    /** Fewer than `limit` only on the last page, which may be empty. */
+    readonly entries: Entry[];
+    /** URL-safe text that continues the listing, or undefined after the last page. */
+    readonly cursor: string | undefined;
 }
 
 /** `timeoutMs` applies to each step. */
@@ -79,6 +99,12 @@ export type Condition =
     | { readonly key: Data; readonly value: Data }
     | { readonly key: Data; readonly version: bigint }
     | { readonly key: Data; readonly exists: boolean };
+
+/** A condition on a version in its JSON form, which is decimal text. */
+export interface JsonCondition {
+    readonly key: Data;
+    readonly version: string;
+}
 
 export type Operation = ({ readonly put: Data; readonly value: Data } & Lifetime) | { readonly delete: Data };
 
@@ -101,6 +127,11 @@ export interface Add extends Lifetime {
 export interface Batch<Write extends Operation | Add = Operation | Add> {
     readonly conditions?: readonly Condition[] | undefined;
     readonly operations: readonly Write[];
+}
+
+/** A batch whose conditions may have versions in their JSON form. */
+export interface JsonBatch extends Omit<Batch, "conditions"> {
+    readonly conditions?: readonly (Condition | JsonCondition)[] | undefined;
 }
 
 export interface Deleted {

@@ -55,12 +55,19 @@ export class AlreadyExistsError extends ServiceError {
     override readonly name: string = "AlreadyExistsError";
 }
 
+/** The keyspace in which an operation began has been replaced. Not exported: programs see a `ServiceError`. */
+export class KeyspaceReplacedError extends ServiceError {
+    constructor(name: string, progress: Progress) {
+        super("REFUSED", `keyspace "${name}" was deleted and created again, or recovered`, progress);
+    }
+}
+
 /** The sum of an add would have been outside its bounds, so the batch wrote nothing. */
 export class OutOfBoundsError extends ServiceError {
     override readonly name: string = "OutOfBoundsError";
     /** The key of the first such add. */
     readonly key: Buffer;
-    /** The add's index among the operations of the batch. */
+    /** The add's index among the operations of the batch, or among the adds of the transaction. */
     readonly operation: number;
     /** The counter's value before this add. */
     readonly current: bigint;
@@ -103,9 +110,11 @@ export class InvalidRequestError extends KvError {
 export class DeadlineError extends KvError {
     override readonly name: string = "DeadlineError";
 
-    constructor(timeoutMs: number, why: string, progress: Progress) {
+    /** `summary` replaces the start of the message if the timeout is only a symptom. */
+    constructor(timeoutMs: number, why: string, progress: Progress, summary?: string) {
         const attempts = progress.attempts === 1 ? "1 attempt" : `${progress.attempts} attempts`;
-        super("DEADLINE_EXCEEDED", `timed out after ${Math.round(timeoutMs)} ms, in ${attempts}: ${why}`, progress);
+        const what = summary ?? `timed out after ${Math.round(timeoutMs)} ms, in ${attempts}`;
+        super("DEADLINE_EXCEEDED", `${what}: ${why}`, progress);
     }
 }
 

@@ -15,6 +15,7 @@ import { nextTimeoutMs, sizeAllowanceMs } from "./connection/timeouts.js";
 import {
     ClosedError,
     DeadlineError,
+    KeyspaceReplacedError,
     type KvError,
     type Outcome,
     type Progress,
@@ -235,7 +236,7 @@ class Course implements Progress {
 
     /** Prepares the next attempt and waits until it is due; throws if there is none. */
     async recover(failure: Failure): Promise<void> {
-        const { core, routes } = this.#scope;
+        const { core, routes, identity } = this.#scope;
         const { deadline } = this.#operation;
         this.#attemptTimeoutMs = nextTimeoutMs(this.#attemptTimeoutMs, performance.now() - this.#attemptStartedAt);
         this.#note(failure);
@@ -254,7 +255,9 @@ class Course implements Progress {
         this.avoid = decision.step === "elsewhere" || decision.step === "refresh" ? this.address : undefined;
         this.turn++;
         await sleepUntil(Math.min(deadline.within(pauseMs(decision)), limit), [deadline.signal, core.pool.closed]);
-        if (decision.step === "refresh") {
+        // A node refuses a request for an earlier keyspace of the name with NOT_READY.
+        const mayBeReplaced = identity?.generation !== undefined && hasReason(failure, "NOT_READY");
+        if (decision.step === "refresh" || mayBeReplaced) {
             // If the refresh fails, keep using the cached routes, unless the keyspace was deleted.
             const until = Math.min(deadline.within(core.settings.attemptTimeoutMs), limit);
             const found = await routes.refresh(until, deadline.signal);
@@ -270,10 +273,13 @@ class Course implements Progress {
     }
 
     #header(route: Route, choice: Choice, link: Link, until: number): pb.RequestHeader {
-        const { core, wireName } = this.#scope;
+        const { core, wireName, identity } = this.#scope;
         const header = core.header(wireName, until);
         const { isRoutedByNode } = this.#operation;
         header.trace = this.#trace;
+        if (identity?.generation !== undefined) {
+            header.keyspaceIdentity = { id: identity.keyspaceId, generation: identity.generation };
+        }
         if (!isRoutedByNode) {
             header.shardId = route.shard;
             header.epoch = route.epoch;
@@ -299,7 +305,12 @@ class Course implements Progress {
 
     /** The shard that holds the target; undefined if there are no routes, or a hole where it should be. */
     #locate(): Route | undefined {
+        const { name, identity } = this.#scope;
         const routes = this.#scope.routes.known;
+        // Nodes would refuse the request until its deadline.
+        if (identity && routes?.supersede(identity)) {
+            throw new KeyspaceReplacedError(name, this);
+        }
         const { kind, target, others } = this.#operation;
         const route = typeof target === "string" ? routes?.at(target) : routes?.of(target);
         if (!(route && others) || kind === "write") {

@@ -151,11 +151,8 @@ const UNKNOWN_OPERATION = "is neither put nor delete nor expire";
 const ADDS_UNSUPPORTED = "the node does not support adds: upgrade all nodes, then run `kvctl upgrade finish`";
 
 /** The failure of a request with an option that an older node ignored. */
-export function unsupported(feature: string): ErrorResponse {
-    return new ErrorResponse(
-        "REFUSED",
-        `the node does not support ${feature}: upgrade the cluster to feature level 14`,
-    );
+export function unsupported(feature: string, remedy = "upgrade the cluster to feature level 14"): ErrorResponse {
+    return new ErrorResponse("REFUSED", `the node does not support ${feature}: ${remedy}`);
 }
 
 export const CLOSED: Silence = new Silence("closed", "the client is closed");

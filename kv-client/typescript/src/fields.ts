@@ -6,6 +6,8 @@
 const CALL = ["timeoutMs", "signal"] as const;
 const LIFETIME = ["ttlMs", "lease"] as const;
 const BOUNDS = ["prefix", "start", "end"] as const;
+const COUNT = [...BOUNDS, "pattern", "userKeysOnly", "read", ...CALL] as const;
+const SCAN = [...COUNT, "limit", "keysOnly", "reverse"] as const;
 const LOCK = ["mode", "owner", "ttlMs", ...CALL] as const;
 const CREDENTIALS = ["token", "bearer", "tokenFile", "tokenProvider", "user", "password"] as const;
 const TIMES = ["attemptTimeoutMs", "connectTimeoutMs", "pingTimeoutMs"] as const;
@@ -19,8 +21,9 @@ export const FIELDS = {
     staleRead: ["mode", "maxMs"],
     snapshotRead: ["mode", "at"],
     put: [...LIFETIME, ...CALL],
-    scan: [...BOUNDS, "pattern", "limit", "pageSize", "keysOnly", "reverse", "read", ...CALL],
-    count: [...BOUNDS, "pattern", "read", ...CALL],
+    scan: [...SCAN, "pageSize"],
+    scanPage: [...SCAN, "cursor"],
+    count: COUNT,
     deleteRange: ["dryRun", ...CALL],
     batch: ["conditions", "operations"],
     condition: ["key", "value", "version", "exists"],
@@ -28,8 +31,9 @@ export const FIELDS = {
     add: ["add", "delta", "min", "max", ...LIFETIME],
     deletion: ["delete"],
     snapshot: ["keepMs", ...CALL],
-    transactionPut: LIFETIME,
-    transactionScan: [...BOUNDS, "limit"],
+    transactionPut: [...LIFETIME, "keepTtl"],
+    transactionAdd: ["min", "max", ...LIFETIME],
+    transactionScan: [...BOUNDS, "limit", "reverse"],
     watch: ["key", ...BOUNDS, "keysOnly", "previous", "after", "afterVersion", ...CALL],
     lease: ["owner", ...CALL],
     lock: LOCK,

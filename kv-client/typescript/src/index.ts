@@ -30,8 +30,16 @@ export type { Hook, Logger, RequestInfo } from "./hooks.js";
 export { Keyspace, type PinnedSnapshot, type Snapshot, type SnapshotOptions } from "./keyspace.js";
 export type { Lease, LeaseOptions } from "./lease.js";
 export type { Lock, LockOptions, TryLockOptions } from "./lock.js";
+export { type KeyPart, key, keyPrefix, splitKey } from "./ordered-keys.js";
 export type { CreateKeyspaceOptions, KeyspaceInfo, KeyspaceKind } from "./requests/keyspaces.js";
 export type { Scan } from "./requests/scan.js";
-export type { Committed, Transaction, TransactionFunction } from "./requests/transaction.js";
+export type {
+    ActiveTransaction,
+    Committed,
+    Transaction,
+    TransactionFunction,
+    TransactionPutOptions,
+    TransactionScanOptions,
+} from "./requests/transaction-types.js";
 export type { Commit, Watch, WatchEvent, WatchOptions } from "./requests/watch.js";
 export { VERSION } from "./version.js";

@@ -40,10 +40,14 @@ import type {
     DeleteRangeOptions,
     Entry,
     Incremented,
+    JsonBatch,
+    JsonCondition,
     PutOptions,
     RangeDeleted,
     ReadOptions,
     ScanOptions,
+    ScanPage,
+    ScanPageOptions,
 } from "./data.js";
 import { Election } from "./election.js";
 import { FIELDS } from "./fields.js";
@@ -54,8 +58,9 @@ import { KEY_BYTES_MAX, SNAPSHOT_MS_MAX } from "./limits.js";
 import { type Lock, type LockOptions, Queue, type TryLockOptions } from "./lock.js";
 import { deleteRange } from "./requests/delete-range.js";
 import { get, getMany, type Reading } from "./requests/read.js";
-import { count, Scan } from "./requests/scan.js";
-import { type Committed, type TransactionFunction, transact } from "./requests/transaction.js";
+import { count, Scan, scanPage } from "./requests/scan.js";
+import { transact } from "./requests/transaction.js";
+import type { Committed, Work } from "./requests/transaction-types.js";
 import { Watch, type WatchOptions } from "./requests/watch.js";
 import {
     batch,
@@ -68,6 +73,7 @@ import {
     takeSnapshot,
 } from "./requests/write.js";
 import type { Scope } from "./scope.js";
+import type { Widened } from "./widened.js";
 
 export interface SnapshotOptions extends CallOptions {
     /** How long the snapshot stays readable. The default is one minute and the maximum is one hour. */
@@ -117,6 +123,12 @@ export class Keyspace {
     scan(options: ScanOptions = {}): Scan {
         checkOptions(options, FIELDS.scan);
         return new Scan(this.#scope, options);
+    }
+
+    /** Reads one page of a scan. Its cursor continues the scan in any process, also in a hash keyspace. */
+    async scanPage(options: ScanPageOptions = {}): Promise<ScanPage> {
+        checkOptions(options, FIELDS.scanPage);
+        return await scanPage(this.#scope, options);
     }
 
     /** Counts the keys that `scan` would return, without fetching them. The timeout applies to each page. */
@@ -170,7 +182,11 @@ export class Keyspace {
     }
 
     /** Writes the condition's key if the condition holds. A null value deletes the key. */
-    async compareAndSet(condition: Condition, value: Data | null, options?: PutOptions): Promise<CompareAndSetResult> {
+    async compareAndSet<View extends string = "caller">(
+        condition: Widened<Condition, Condition | JsonCondition, View>,
+        value: Data | null,
+        options?: PutOptions,
+    ): Promise<CompareAndSetResult> {
         checkOptions(options, FIELDS.put);
         const deadline = this.#scope.deadline(options);
         const [newValue, expiry] = value === null ? [] : [toValue(value), toExpiry(options)];
@@ -182,7 +198,10 @@ export class Keyspace {
     }
 
     /** Applies all operations atomically if all conditions hold. Keys may span shards, but one shard is cheapest. */
-    async batch(writes: Batch, options?: CallOptions): Promise<BatchResult> {
+    async batch<View extends string = "caller">(
+        writes: Widened<Batch, JsonBatch, View>,
+        options?: CallOptions,
+    ): Promise<BatchResult> {
         checkOptions(options, FIELDS.call);
         return await batch(this.#scope, toWrites(writes), this.#scope.deadline(options));
     }
@@ -222,14 +241,17 @@ export class Keyspace {
      * Runs a function as a serializable transaction and returns its result. The function is retried on a conflict, so
      * it should have no side effects. The timeout covers all retries. If the function throws, nothing is written.
      */
-    async transaction<T>(work: TransactionFunction<T>, options?: CallOptions): Promise<T> {
+    async transaction<T, View extends string = "caller">(work: Work<T, View>, options?: CallOptions): Promise<T> {
         return (await this.transactionWithVersion(work, options)).result;
     }
 
     /** Like `transaction`, but also returns the version of the written keys. */
-    async transactionWithVersion<T>(work: TransactionFunction<T>, options?: CallOptions): Promise<Committed<T>> {
+    async transactionWithVersion<T, View extends string = "caller">(
+        work: Work<T, View>,
+        options?: CallOptions,
+    ): Promise<Committed<T>> {
         checkOptions(options, FIELDS.call);
-        return await transact(this.#scope, work, this.#scope.deadline(options));
+        return await transact(this.#scope, work as Work<T>, this.#scope.deadline(options));
     }
 
     /** Starts a watch, which delivers every change made after the promise resolves. */

@@ -12,6 +12,9 @@ export const PIPELINE_CALLS_MAX = 4096;
 export const SESSION_WINDOW_MAX = 1024;
 export const SNAPSHOT_MS_MAX = 3_600_000;
 
+/** Nodes allow 16,384. */
+export const STREAM_WATCHES_MAX = 16_000;
+
 /** Of one attempt, as a node is told. */
 export const ATTEMPT_MS_MAX = 60_000;
 

@@ -30,13 +30,22 @@ export interface Route extends KeyRange {
     leader: bigint;
 }
 
-export class Routes implements Layout {
+/** Distinguishes a keyspace from the others that have had its name. */
+export interface Identity {
     readonly keyspaceId: number;
+    /** Undefined if only the id counts. Older nodes report no generation. */
+    readonly generation: bigint | undefined;
+}
+
+export class Routes implements Identity, Layout {
+    readonly keyspaceId: number;
+    readonly generation: bigint | undefined;
     readonly isHashed: boolean;
     #shards: readonly Route[];
 
     private constructor(answer: pb.ListRoutesResponse, shards: readonly Route[]) {
         this.keyspaceId = answer.keyspaceId;
+        this.generation = answer.generation;
         this.isHashed = answer.hashed;
         this.#shards = shards;
     }
@@ -70,6 +79,11 @@ export class Routes implements Layout {
 
     get shards(): readonly Route[] {
         return this.#shards;
+    }
+
+    /** Whether these are the routes of a later keyspace. Ids and generations only grow. */
+    supersede({ keyspaceId, generation }: Identity): boolean {
+        return this.keyspaceId > keyspaceId || (generation !== undefined && (this.generation ?? 0n) > generation);
     }
 
     /** The shard of a user's key; undefined in a hole. */

@@ -150,6 +150,12 @@ test("bad arguments are named, and break the stream of nobody", async (t) => {
         [() => kv.put("a", "v", { lease: 1n << 64n }), /lease/],
         [() => kv.expire("a", untyped(undefined)), /ttlMs/],
         [() => kv.compareAndSet({ key: "a", version: untyped(7) }, "v"), /condition.version: must be a bigint/],
+        ...["", "07", "0x7", "-7", " 7", "7n", String(2n ** 64n)].map((version): (typeof faults)[number] => [
+            () => kv.compareAndSet({ key: "a", version }, "v"),
+            /condition.version: .* or its decimal text/,
+        ]),
+        [() => kv.scanPage({ cursor: "A".repeat(9 << 20) }), /cursor/],
+        [() => kv.scanPage({ cursor: untyped(["AA"]) }), /cursor/],
         [() => kv.compareAndSet(untyped({ key: "a" }), "v"), /exactly one of/],
         [() => kv.compareAndSet({ key: "a", exists: true }, untyped(undefined)), /value/],
         [() => kv.batch({ operations: [] }), /at least one/],

@@ -1,5 +1,6 @@
 // A node whose answers a test writes itself, for what the fake cluster does not serve: watches, logins, chosen replies.
 
+import assert from "node:assert/strict";
 import type { TestContext } from "node:test";
 import { promisify } from "node:util";
 import * as grpc from "@grpc/grpc-js";
@@ -11,8 +12,11 @@ export type Request = NonNullable<pb.PipelineCall["request"]>;
 export type Response = pb.PipelineReply["response"];
 
 export interface Watching {
+    readonly id: bigint;
     readonly start: pb.StartWatch;
     readonly stream: grpc.ServerDuplexStream<pb.WatchRequest, pb.WatchResponse>;
+    /** Whether the client has sent StopWatch. */
+    isStopped: boolean;
 }
 
 interface Codec<T> {
@@ -129,13 +133,18 @@ export class Mock {
             });
         };
         const watch: grpc.handleBidiStreamingCall<pb.WatchRequest, pb.WatchResponse> = (stream) => {
-            stream.on("data", ({ request }: pb.WatchRequest) => {
+            const running = new Map<bigint, Watching>();
+            stream.on("data", ({ watchId, request }: pb.WatchRequest) => {
                 if (request?.$case === "start") {
                     const { after } = request.value;
                     const afterTimestamp = this.isOld ? 0n : request.value.afterTimestamp;
                     const positions = after.length > 0 ? after : [{ start: NO_BYTES, end: NO_BYTES, place: 1n }];
-                    stream.write({ watchId: 1n, response: { $case: "started", value: { positions, afterTimestamp } } });
-                    this.watches.push({ start: request.value, stream });
+                    stream.write({ watchId, response: { $case: "started", value: { positions, afterTimestamp } } });
+                    const watching = { id: watchId, start: request.value, stream, isStopped: false };
+                    running.set(watchId, watching);
+                    this.watches.push(watching);
+                } else if (request?.$case === "stop") {
+                    (running.get(watchId) ?? assert.fail("the watch was never started")).isStopped = true;
                 }
             });
         };

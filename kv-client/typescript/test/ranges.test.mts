@@ -41,6 +41,7 @@ test("options that an older node ignores give no wrong result", async (t) => {
         entries: [stored("a", 1n), stored("b", 1n)],
         cursor: NO_BYTES,
         reverse: false,
+        userKeysOnly: false,
         examined: 0,
         covered: undefined,
     };

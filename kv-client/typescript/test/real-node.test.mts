@@ -1,41 +1,12 @@
 // Against one real node: the JSON form of results, and the parts of consumers and elections that the driver lacks.
 
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
-import { once } from "node:events";
-import { mkdtempSync, rmSync } from "node:fs";
-import { tmpdir } from "node:os";
-import { dirname } from "node:path";
-import { after, before, test } from "node:test";
-import { AbortError, type Client, ClosedError, type Consumer, connect, type Delivery } from "kv-client";
-import { PATIENT, until, variable } from "./support.mjs";
+import { test } from "node:test";
+import { AbortError, ClosedError, type Consumer, connect, type Delivery } from "kv-client";
+import { ADDRESS, kv } from "./real-node.mjs";
+import { PATIENT, until } from "./support.mjs";
 
-/** Differs between concurrent runs. */
-const HOST = `127.73.${(process.pid >> 8) & 255}.${process.pid & 255}`;
-const ADDRESS = `${HOST}:17001`;
 const ttlMs = PATIENT.timeoutMs;
-
-const data = mkdtempSync(`${tmpdir()}/kv-`);
-const flags = ["--bootstrap", `--listen=${ADDRESS}`, `--http-listen=${HOST}:17101`, "--memory-budget=512MiB"];
-const program = `${dirname(variable("KV_SPEC"))}/kv-node`;
-const node = spawn(program, [`--data-dir=${data}`, ...flags], { env: {}, stdio: "ignore" });
-const exited = once(node, "exit");
-let kv: Client;
-
-before(async () => {
-    const isReady = async (): Promise<boolean> => {
-        kv ??= await connect(ADDRESS, PATIENT);
-        return (await kv.put("ready", "")) > 0n;
-    };
-    await until(() => isReady().catch(() => false));
-});
-
-after(async () => {
-    await kv?.close();
-    node.kill("SIGKILL");
-    await exited;
-    rmSync(data, { recursive: true });
-});
 
 function join(name: string, client = kv): Promise<Consumer> {
     return client.consumer(name, { prefix: `${name}/`, partitions: 1, ttlMs, owner: "tester" });
@@ -163,4 +134,71 @@ test("closing an observer ends its loop, and aborting fails it", async () => {
     const [last] = await Promise.all([closed.next(), closed.close()]);
     assert.ok(last.done);
     await Promise.all([assert.rejects(aborted.next(), AbortError), aborting.abort()]);
+});
+
+test("a version is accepted in its JSON form", async () => {
+    await kv.put("text", "1");
+    const { version }: { version: string } = JSON.parse(JSON.stringify(await kv.get("text")));
+    const read = JSON.parse(JSON.stringify(await kv.snapshot()));
+    await using watch = await kv.watch({ key: "text", afterVersion: read });
+    await kv.transaction((tx) => tx.require({ key: "text", version }));
+    assert.ok((await kv.compareAndSet({ key: "text", version }, "2")).applied);
+    assert.ok(!(await kv.batch({ conditions: [{ key: "text", version }], operations: [{ delete: "text" }] })).applied);
+    assert.equal(String((await kv.get("text", { read }))?.value), "1");
+    assert.equal(String((await watch.next()).value?.events[0]?.value), "2");
+});
+
+test("released deliveries are counted and return ever later, until the position moves", async () => {
+    await using consumer = await join("failing");
+    await kv.put("failing/a", "1");
+    let delivery = await receive(consumer, "1");
+    for (const [index, delayMs] of [100, 200, 400].entries()) {
+        assert.equal(delivery.attempt, index + 1);
+        const releasedAt = performance.now();
+        delivery.release();
+        delivery = await receive(consumer, "1");
+        assert.ok(performance.now() - releasedAt >= delayMs);
+    }
+    await delivery.transaction((tx) => tx.add("failures", delivery.attempt));
+    await kv.put("failing/a", "2");
+    assert.equal((await receive(consumer, "2")).attempt, 1);
+});
+
+test("pages list a hash keyspace once, from any client", async () => {
+    const users = Array.from({ length: 95 }, (_, number) => `paged:${number}`).sort();
+    await kv.batch({ operations: users.map((put) => ({ put, value: "" })) });
+    await using other = await connect(ADDRESS, PATIENT);
+    const pages: string[][] = [];
+    let cursor: string | undefined;
+    do {
+        const page = await (pages.length % 2 ? kv : other).scanPage({ prefix: "paged:", limit: 10, cursor });
+        pages.push(page.entries.map(({ key }) => key.toString()));
+        cursor = JSON.parse(JSON.stringify(page)).cursor;
+    } while (cursor);
+    assert.deepEqual(pages.flat().sort(), users);
+    assert.equal(pages.length, 10);
+    const first = await kv.scanPage({ prefix: "paged:", limit: 1, cursor: null });
+    await assert.rejects(kv.scanPage({ prefix: "other:", cursor: first.cursor }), { reason: "CURSOR_MISMATCH" });
+});
+
+test("one client holds 10,000 watches, and those that are unread delay no other", async () => {
+    const inboxes = Array.from({ length: 10_000 }, (_, user) => `inbox:${user}`);
+    await using own = await connect(ADDRESS, PATIENT);
+    const watches = await Promise.all(inboxes.map((key) => own.watch({ key })));
+    const unread = await Promise.all([1, 2, 3].map(() => own.watch({ key: "flood" })));
+    const versions: bigint[] = [];
+    while (versions.length < 24) {
+        versions.push(await own.put("flood", Buffer.alloc(256 << 10)));
+    }
+    for (let first = 0; first < inboxes.length; first += 2500) {
+        await own.batch({ operations: inboxes.slice(first, first + 2500).map((put) => ({ put, value: put })) });
+    }
+    for (const [user, watch] of watches.entries()) {
+        assert.equal(String((await watch.next()).value?.events[0]?.value), inboxes[user]);
+    }
+    for (const watch of unread) {
+        for (const version of versions) {
+            assert.equal((await watch.next()).value?.events[0]?.version, version);
+        }
+    }
 });

@@ -4,16 +4,19 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
+import { type KeyPart, keyPrefix, key as orderedKey, splitKey } from "kv-client";
 import { Budget } from "#internal/budget";
 import { readClaims } from "#internal/claims";
 import { Circuit } from "#internal/connection/circuit";
 import { nextSetupTimeoutMs, nextTimeoutMs, silenceCheckDelayMs, sizeAllowanceMs } from "#internal/connection/timeouts";
 import { deliverable } from "#internal/consumer/group";
+import { redeliveryDelayMs } from "#internal/consumer/partition";
 import { ErrorResponse, Silence, type SilenceKind } from "#internal/failure";
 import * as pb from "#internal/generated/kv/v1/kv";
 import { Glob } from "#internal/glob";
 import { encode, slotOf } from "#internal/keys";
 import { Positions } from "#internal/positions";
+import { toCursor } from "#internal/requests/scan";
 import { decide } from "#internal/retry";
 import { Lane, type Write } from "#internal/session";
 import { variable } from "./support.mjs";
@@ -171,5 +174,44 @@ test("timeouts grow after slow attempts and with the size of a request", () => {
 test("silent streams are checked at the same times", () => {
     for (const one of cases<{ silence_ms: number; delay_ms: number }>("silence")) {
         assert.equal(silenceCheckDelayMs(one.silence_ms), one.delay_ms);
+    }
+});
+
+test("ordered keys are built, split and refused alike", () => {
+    type Part = { string?: string; integer?: string; time?: string };
+    type Case = { parts?: Part[]; key: string | null; bytes?: string; split: string[] | null };
+    const toPart = ({ string, integer, time }: Part): KeyPart =>
+        string ?? (integer === undefined ? Temporal.Instant.from(time ?? "") : BigInt(integer));
+    for (const one of cases<Case>("ordered_keys")) {
+        const parts = one.parts?.map(toPart);
+        const build = () => (parts ? orderedKey(...parts) : Buffer.from(one.bytes ?? "", "hex"));
+        if (!one.split) {
+            assert.throws(
+                () => (parts ? build() : splitKey(build())),
+                { reason: "INVALID_REQUEST" },
+                JSON.stringify(one),
+            );
+            continue;
+        }
+        assert.deepEqual(splitKey(build()), one.split);
+        if (parts) {
+            assert.deepEqual([build(), keyPrefix(...parts)], [one.key, `${one.key}/`]);
+        }
+    }
+});
+
+test("cursors are base64url without padding", () => {
+    for (const { text, bytes } of cases<{ text: string; bytes: string | null }>("cursors")) {
+        if (bytes === null) {
+            assert.throws(() => toCursor(text), { reason: "INVALID_REQUEST", message: /cursor/ }, text);
+        } else {
+            assert.equal(toCursor(text).toString("hex"), bytes);
+        }
+    }
+});
+
+test("redeliveries back off alike", () => {
+    for (const one of cases<{ attempt: number; delay_ms: number }>("redelivery")) {
+        assert.equal(redeliveryDelayMs(one.attempt), one.delay_ms);
     }
 });

@@ -37,7 +37,6 @@ plugins:
           - kv.v1.WatchRequest
           - kv.v1.WatchResponse
       exclude_types:
-          - kv.v1.KeyspaceIdentity
           - kv.v1.LeaseCaller
           - kv.v1.OversizedResponse
           - kv.v1.ParticipateRequest

@@ -1,4 +1,4 @@
-// An established connection to a node: its channel, pipeline and credentials.
+// An established connection to a node: its channel, pipeline, watch streams and credentials.
 //
 // Invariant: the channel and the pipeline end together. The channel's watches then resume on another connection.
 //
@@ -10,6 +10,7 @@ import { sleepUntil } from "../waiting.js";
 import { type Channel, describe, PIPELINE } from "./channel.js";
 import type { Credentials, Pass } from "./credentials.js";
 import { Pipeline } from "./pipeline.js";
+import { WatchStreams } from "./watch-streams.js";
 
 const LOGGING_IN = "the client is logging in again";
 
@@ -19,6 +20,7 @@ const IDLE_POLL_MS = 1000;
 export class Link {
     readonly channel: Channel;
     readonly pipeline: Pipeline;
+    readonly watches: WatchStreams;
     /** The node has served a call that named the cluster, so that others need not name it. */
     isConfirmed = false;
     readonly #credentials: Credentials;
@@ -29,6 +31,7 @@ export class Link {
     private constructor(channel: Channel, pipeline: Pipeline, credentials: Credentials, pass: Pass, userId: string) {
         this.channel = channel;
         this.pipeline = pipeline;
+        this.watches = new WatchStreams(channel);
         this.#credentials = credentials;
         this.#pass = pass;
         this.#userId = userId;

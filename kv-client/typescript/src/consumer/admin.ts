@@ -96,7 +96,7 @@ export async function resetGroup(scope: Scope, name: string, options: ResetConsu
     if (!group) {
         return false;
     }
-    const conditions = [{ key: group.key, value: group.value }];
+    const conditions = [group.guard];
     return (await group.write({ conditions, operations: await group.startPositions(options) }, options)).applied;
 }
 
@@ -111,5 +111,5 @@ export async function deleteGroup(scope: Scope, name: string, call: CallOptions)
         throw new ServiceError("REFUSED", `consumer "${name}" has members, such as "${member.owner}": stop them first`);
     }
     const operations = entries.filter(({ key }) => isStateKey(key)).map(({ key }) => ({ delete: key }));
-    return (await group.write({ conditions: [{ key: group.key, exists: true }], operations }, call)).applied;
+    return (await group.write({ conditions: [group.guard], operations }, call)).applied;
 }

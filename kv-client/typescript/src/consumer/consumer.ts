@@ -1,6 +1,7 @@
 // Consumer groups: named groups of programs that share a change stream and store their progress in the cluster.
 //
-// Invariant: a change is redelivered until it is acknowledged, and never afterwards.
+// Invariants: a change is redelivered until it is acknowledged, and never afterwards; a member takes no part in a later
+// group of the same name that has another definition.
 //
 // Not here: the stored form (group), the background work (member, partition).
 
@@ -11,10 +12,10 @@ import { detached } from "../hooks.js";
 import type { Lock } from "../lock.js";
 import { toTtl } from "../renewal.js";
 import type { Scope } from "../scope.js";
-import { firstOf } from "../waiting.js";
+import { firstOf, sleepUntil } from "../waiting.js";
 import type { Delivery } from "./delivery.js";
 import { Group, type GroupOptions } from "./group.js";
-import { Member } from "./member.js";
+import { Member, RETRY_BACKOFF_MS } from "./member.js";
 import { PartitionReader } from "./partition.js";
 
 const BATCH_SIZE = 100;
@@ -37,13 +38,11 @@ export class Consumer implements AsyncIterable<Delivery>, AsyncDisposable {
     readonly #running: Promise<void>;
 
     private constructor(member: Member, membership: Lock) {
-        const { scope, partitions } = member.group;
-        const tasks = [
-            (left: AbortSignal) => member.stay(membership, left),
-            ...partitions.map((number) => (left: AbortSignal) => new PartitionReader(member, number, left).run()),
-        ];
+        const { closed } = member.group.scope.core.pool;
         this.#member = member;
-        this.#running = detached(() => firstOf([this.#leaving.signal, scope.core.pool.closed], tasks));
+        this.#running = detached(() =>
+            firstOf([this.#leaving.signal, closed], [(left) => serve(member, membership, left)]),
+        );
     }
 
     /** @internal */
@@ -51,13 +50,14 @@ export class Consumer implements AsyncIterable<Delivery>, AsyncDisposable {
         const batchSize = checkCount("batchSize", options.batchSize ?? BATCH_SIZE, 1);
         const lockOptions = { owner: options.owner, ttlMs: toTtl(options.ttlMs ?? TTL_MS) };
         const group = await Group.findOrCreate(scope, name, options);
-        const membership = await group.members(options).lock({ ...lockOptions, mode: "shared" });
+        const membership = await group.join(lockOptions, options);
         return new Consumer(new Member(group, lockOptions, batchSize), membership);
     }
 
     /**
      * Waits for the next delivery, or returns undefined after `leave`. Concurrent callers get different partitions.
      * Rejects if a partition cannot be read; the member continues. After `POSITION_COLLECTED`, reset the group.
+     * `REFUSED` means that a group with another definition has the name now: leave, and join again.
      */
     async receive(options?: Pick<CallOptions, "signal">): Promise<Delivery | undefined> {
         checkOptions(options, FIELDS.signal);
@@ -95,5 +95,21 @@ export class Consumer implements AsyncIterable<Delivery>, AsyncDisposable {
 
     [Symbol.asyncDispose](): Promise<void> {
         return this.leave();
+    }
+}
+
+/** Runs the member until it leaves. While its group is stale, it holds nothing, and only reports that at intervals. */
+async function serve(member: Member, joined: Lock, left: AbortSignal): Promise<void> {
+    for (let membership: Lock | undefined = joined; !left.aborted; membership = undefined) {
+        const readers = member.group.partitions.map(
+            (number) => (signal: AbortSignal) => new PartitionReader(member, number, signal).run(),
+        );
+        try {
+            await firstOf([left], [(signal) => member.stay(membership, signal), ...readers]);
+        } catch (error) {
+            member.ready.clear();
+            member.offer("member", { error });
+            await sleepUntil(performance.now() + RETRY_BACKOFF_MS, [left]);
+        }
     }
 }

@@ -4,14 +4,16 @@
 // partition; it commits atomically with the writes that accompany it.
 
 import { checkOptions, putting, toCondition, toWrites } from "../arguments.js";
-import type { Batch, BatchResult, CallOptions, Entry } from "../data.js";
+import type { Batch, BatchResult, CallOptions, Entry, JsonBatch } from "../data.js";
 import { OutOfBoundsError, ServiceError } from "../errors.js";
 import { FIELDS } from "../fields.js";
 import type { Lock } from "../lock.js";
-import { type TransactionFunction, transact } from "../requests/transaction.js";
+import { transact } from "../requests/transaction.js";
+import type { Work } from "../requests/transaction-types.js";
 import type { WatchEvent } from "../requests/watch.js";
 import { batch } from "../requests/write.js";
 import type { Scope } from "../scope.js";
+import type { Widened } from "../widened.js";
 
 /** What acknowledging a delivery takes. */
 export interface Receipt {
@@ -33,12 +35,18 @@ export class Delivery implements Disposable {
     readonly events: readonly WatchEvent[];
     /** The zero-based number of the partition. */
     readonly partition: number;
+    /**
+     * Counts from 1 how often this member has received the partition's changes from this position. Use it to set aside a
+     * change that keeps failing. Another member, or a restarted one, counts from 1 again.
+     */
+    readonly attempt: number;
     readonly #receipt: Receipt;
 
     /** @internal */
-    constructor(events: readonly WatchEvent[], partition: number, receipt: Receipt) {
+    constructor(events: readonly WatchEvent[], partition: number, attempt: number, receipt: Receipt) {
         this.events = events;
         this.partition = partition;
+        this.attempt = attempt;
         this.#receipt = receipt;
     }
 
@@ -49,13 +57,17 @@ export class Delivery implements Disposable {
 
     /**
      * Acknowledges the changes, atomically with the batch, which therefore takes effect exactly once. If a condition or
-     * a bound of the batch fails, nothing is written or acknowledged, and the caller may try again.
+     * a bound of the batch fails, nothing is written or acknowledged, and the caller may try again. A delivery has 100
+     * changes by default, but a batch at most 64 adds: sum the deltas of each key, or lower `batchSize`.
      */
-    async acknowledge(writes: Batch = { operations: [] }, options?: CallOptions): Promise<BatchResult> {
+    async acknowledge<View extends string = "caller">(
+        writes?: Widened<Batch, JsonBatch, View>,
+        options?: CallOptions,
+    ): Promise<BatchResult> {
         const { scope, checkpoint, after, settle } = this.#receipt;
         try {
             checkOptions(options, FIELDS.call);
-            const { conditions, operations } = toWrites(writes);
+            const { conditions, operations } = toWrites(writes === undefined ? { operations: [] } : writes);
             conditions.push(toCondition({ key: checkpoint.key, version: checkpoint.version }, "checkpoint"));
             operations.push(putting(checkpoint.key, after, undefined));
             const result = await batch(scope, { conditions, operations }, scope.deadline(options));
@@ -74,14 +86,14 @@ export class Delivery implements Disposable {
     }
 
     /** Runs a transaction in the consumer's keyspace, whose commit also acknowledges the changes. */
-    async transaction<T>(work: TransactionFunction<T>, options?: CallOptions): Promise<T> {
+    async transaction<T, View extends string = "caller">(work: Work<T, View>, options?: CallOptions): Promise<T> {
         const { scope, checkpoint, after, settle } = this.#receipt;
-        const acknowledging: TransactionFunction<T> = async (transaction) => {
+        const acknowledging: Work<T> = async (transaction) => {
             if ((await transaction.get(checkpoint.key))?.version !== checkpoint.version) {
                 throw this.#outdated();
             }
             transaction.put(checkpoint.key, after);
-            return await work(transaction);
+            return await (work as Work<T>)(transaction);
         };
         try {
             checkOptions(options, FIELDS.call);
@@ -93,7 +105,7 @@ export class Delivery implements Disposable {
         }
     }
 
-    /** Has the changes redelivered, unless they were acknowledged. */
+    /** Has unacknowledged changes redelivered: after 100 ms, which doubles with each attempt up to 10 s. */
     release(): void {
         this.#receipt.settle(0n);
     }

@@ -3,17 +3,20 @@
 // `consumer:{NAME}` holds the number of partitions, a space, and the watched prefix. Below it, `:part:N` holds the
 // acknowledged position of partition N, `:reader:N` is the lock of its reader, and all members share `:members`.
 //
+// Invariant: a `Group` stands for one definition, and not for a name that another group may have later.
+//
 // Not here: consuming changes (member, partition), inspecting and deleting groups (admin).
 
 import { checkCount, checkText, LINEARIZABLE, toBounds, toEntry, toKey, toWrites } from "../arguments.js";
-import type { Batch, BatchResult, CallOptions, Data, Entry, Operation } from "../data.js";
-import { invalid } from "../errors.js";
+import type { Batch, BatchResult, CallOptions, Condition, Data, Entry, Operation } from "../data.js";
+import { invalid, ServiceError } from "../errors.js";
 import { SLOTS, toBinary } from "../keys.js";
-import { Queue } from "../lock.js";
+import { type Lock, type LockOptions, Queue } from "../lock.js";
 import { get } from "../requests/read.js";
 import { Watch, type WatchOptions } from "../requests/watch.js";
 import { batch } from "../requests/write.js";
 import type { Scope } from "../scope.js";
+import { ignore } from "../waiting.js";
 
 export const STATE_PREFIX = "consumer:{";
 
@@ -40,6 +43,9 @@ export interface GroupOptions extends ResetConsumerOptions {
     readonly partitions?: number | undefined;
 }
 
+/** The stored definition is absent, or is no longer the one with which a member joined. */
+export class StaleGroupError extends ServiceError {}
+
 export class Group {
     readonly scope: Scope;
     readonly name: string;
@@ -47,19 +53,24 @@ export class Group {
     readonly prefix: Buffer;
     /** The numbers of all partitions. */
     readonly partitions: readonly number[];
+    /** The stored definition. */
+    readonly value: Buffer;
 
-    private constructor(scope: Scope, name: string, prefix: Buffer, partitions: number) {
+    private constructor(scope: Scope, name: string, prefix: Buffer, partitions: number, value?: Buffer) {
         this.scope = scope;
         this.name = name;
         this.key = definitionKey(name);
         this.prefix = prefix;
         this.partitions = Array.from({ length: partitions }, (_, number) => number);
+        this.value = value ?? Buffer.concat([Buffer.from(`${partitions} `), prefix]);
     }
 
     static parse(scope: Scope, name: string, value: Buffer): Group | undefined {
         const [head = ""] = /^\d+ /.exec(toBinary(value)) ?? [];
         const count = Number(head);
-        return count > 0 && count <= SLOTS ? new Group(scope, name, value.subarray(head.length), count) : undefined;
+        return count > 0 && count <= SLOTS
+            ? new Group(scope, name, value.subarray(head.length), count, value)
+            : undefined;
     }
 
     static async find(scope: Scope, name: string, call: CallOptions): Promise<Group | undefined> {
@@ -91,8 +102,34 @@ export class Group {
         }
     }
 
-    get value(): Buffer {
-        return Buffer.concat([Buffer.from(`${this.partitions.length} `), this.prefix]);
+    /** Holds while the stored definition is this one. A group that is restored or created alike still satisfies it. */
+    get guard(): Condition {
+        return { key: this.key, value: this.value };
+    }
+
+    /** Throws a `StaleGroupError` unless the stored definition is this one. */
+    async checkCurrent(call: CallOptions): Promise<void> {
+        const stored = await read(this.scope, this.key, call);
+        if (!stored) {
+            throw new StaleGroupError("NOT_FOUND", `consumer "${this.name}" was deleted`);
+        }
+        if (!stored.value.equals(this.value)) {
+            const what = "was deleted and created again with another prefix or number of partitions";
+            throw new StaleGroupError("REFUSED", `consumer "${this.name}" ${what}: leave it and join again`);
+        }
+    }
+
+    /** Becomes a member, unless the group was replaced before the membership could prevent its deletion. */
+    async join(options: LockOptions, call: CallOptions): Promise<Lock> {
+        const membership = await this.members(call).lock({ ...options, mode: "shared" });
+        try {
+            await this.checkCurrent(call);
+        } catch (error) {
+            // If the release fails, the membership expires.
+            await membership.release().catch(ignore);
+            throw error;
+        }
+        return membership;
     }
 
     members(call: CallOptions): Queue {

@@ -8,9 +8,9 @@ import { DeadlineError } from "../errors.js";
 import { ClaimExpiredError, type Lock, type LockOptions } from "../lock.js";
 import { ignore, Notifier, sleepUntil } from "../waiting.js";
 import type { Delivery } from "./delivery.js";
-import type { Group } from "./group.js";
+import { type Group, StaleGroupError } from "./group.js";
 
-const RETRY_BACKOFF_MS = 1000;
+export const RETRY_BACKOFF_MS = 1000;
 
 /** A partition, or the member itself. */
 type Source = number | "member";
@@ -49,16 +49,22 @@ export class Member {
         }
     }
 
-    /** Repeats a step until the signal aborts. Passes its errors to the application, unless they are transient. */
+    /**
+     * Repeats a step until the signal aborts. Passes its errors to the application, unless they are transient. Throws
+     * only a `StaleGroupError`, which concerns the whole member.
+     */
     async repeat(source: Source, signal: AbortSignal, step: () => Promise<void>): Promise<void> {
         while (!signal.aborted) {
             try {
                 await step();
             } catch (error) {
+                if (error instanceof StaleGroupError) {
+                    throw error;
+                }
                 if (error instanceof DeadlineError || error instanceof ClaimExpiredError) {
                     const { scope, name } = this.group;
                     scope.core.settings.logger?.warn(`consumer "${name}" retries after an error: ${error.message}`);
-                } else {
+                } else if (!signal.aborted) {
                     this.offer(source, { error });
                 }
                 await sleepUntil(performance.now() + RETRY_BACKOFF_MS, [signal]);
@@ -66,21 +72,33 @@ export class Member {
         }
     }
 
-    /** Updates the assignment until the signal aborts, and rejoins whenever the membership has expired. */
-    async stay(joined: Lock, signal: AbortSignal): Promise<void> {
-        const members = this.group.members({ signal });
+    /** Updates the assignment until the signal aborts, and rejoins whenever it has no membership. */
+    async stay(joined: Lock | undefined, signal: AbortSignal): Promise<void> {
         let membership = joined;
-        await this.repeat("member", signal, async () => {
-            for await (const claims of members.changes()) {
-                const index = claims.findIndex(({ token }) => token === membership.token);
-                this.#assigned = assignment(index, claims.length, this.group.partitions);
-                this.#reassigned.notify();
-                if (index < 0) {
-                    membership = await members.lock({ ...this.lockOptions, mode: "shared" });
+        try {
+            await this.repeat("member", signal, async () => {
+                membership ??= await this.#rejoin(signal);
+                for await (const claims of this.group.members({ signal }).changes()) {
+                    const index = claims.findIndex(({ token }) => token === membership?.token);
+                    this.#assigned = assignment(index, claims.length, this.group.partitions);
+                    this.#reassigned.notify();
+                    if (index < 0) {
+                        membership = await this.#rejoin(signal);
+                    }
                 }
-            }
-        });
-        // If the release fails, the membership expires.
-        await membership.release().catch(ignore);
+            });
+        } finally {
+            this.#assigned = [];
+            // If the release fails, the membership expires.
+            await membership?.release().catch(ignore);
+        }
+    }
+
+    async #rejoin(signal: AbortSignal): Promise<Lock> {
+        await this.group.checkCurrent({ signal });
+        const membership = await this.group.join(this.lockOptions, { signal });
+        // An unreported error about the membership is outdated now.
+        this.ready.delete("member");
+        return membership;
     }
 }

@@ -1,13 +1,14 @@
 // Reads one partition of a consumer group while it is assigned to this member.
 //
 // Invariants: a delivery follows only after the previous one is acknowledged; a reassigned partition is released as
-// soon as the application holds no delivery from it.
+// soon as the application holds no delivery from it; every checkpoint descends from a write or read that has confirmed
+// the group's definition.
 
 import type { Condition, Entry } from "../data.js";
 import { ServiceError } from "../errors.js";
 import type { Lock } from "../lock.js";
 import type { WatchEvent } from "../requests/watch.js";
-import { firstOf, ignore, race } from "../waiting.js";
+import { firstOf, ignore, race, sleepUntil } from "../waiting.js";
 import { Changes } from "./changes.js";
 import { Delivery, type Receipt } from "./delivery.js";
 import type { Member } from "./member.js";
@@ -18,12 +19,29 @@ const IDLE_CHECKPOINT_INTERVAL_MS = 10_000;
 /** No further commit is added to a delivery of this size. */
 const DELIVERY_BYTES_MAX = 1 << 20;
 
+const REDELIVERY_BACKOFF_MIN_MS = 100;
+const REDELIVERY_BACKOFF_MAX_MS = 10_000;
+
+/** Returns how long a partition waits after the application has released this attempt without acknowledging it. */
+export function redeliveryDelayMs(attempt: number): number {
+    return Math.min(REDELIVERY_BACKOFF_MIN_MS * 2 ** (attempt - 1), REDELIVERY_BACKOFF_MAX_MS);
+}
+
+/** A delivery that the application released without acknowledging it. */
+interface Released {
+    /** The stored position before its changes. */
+    readonly position: Buffer;
+    readonly attempt: number;
+    readonly dueAt: number;
+}
+
 export class PartitionReader {
     readonly #member: Member;
     readonly #number: number;
     readonly #left: AbortSignal;
+    #released: Released | undefined;
 
-    /** `left` aborts when the member leaves. */
+    /** `left` aborts when the member leaves, or finds that its group is stale. */
     constructor(member: Member, number: number, left: AbortSignal) {
         this.#member = member;
         this.#number = number;
@@ -56,10 +74,11 @@ export class PartitionReader {
     async #read(lock: Lock, signal: AbortSignal): Promise<void> {
         const { group } = this.#member;
         const found = await this.#load(signal);
+        await sleepUntil(this.#releasedFrom(found)?.dueAt ?? 0, [signal]);
         // Rewriting the position changes its version, which fences off the previous reader.
-        let checkpoint = await this.#store(found, found.value, signal, lock.guard);
+        let checkpoint = await this.#store(found, found.value, signal, lock.guard, group.guard);
         if (!checkpoint) {
-            return;
+            return await group.checkCurrent({ signal });
         }
         // A partition that covers no keys has an empty position.
         const start = found.value.length > 0 ? found.value : undefined;
@@ -104,7 +123,14 @@ export class PartitionReader {
         signal: AbortSignal,
     ): Promise<Entry | undefined> {
         const { promise: settled, resolve: settle } = Promise.withResolvers<bigint>();
-        this.#member.offer(this.#number, { delivery: new Delivery(events, this.#number, { ...receipt, settle }) });
+        const attempt = (this.#releasedFrom(receipt.checkpoint)?.attempt ?? 0) + 1;
+        void settled.then((acknowledged) => {
+            const dueAt = performance.now() + redeliveryDelayMs(attempt);
+            this.#released = acknowledged === 0n ? { position: receipt.checkpoint.value, attempt, dueAt } : undefined;
+        });
+        this.#member.offer(this.#number, {
+            delivery: new Delivery(events, this.#number, attempt, { ...receipt, settle }),
+        });
         const version = await race(settled, Number.POSITIVE_INFINITY, [signal]);
         if (version === undefined) {
             if (!this.#member.ready.delete(this.#number)) {
@@ -116,13 +142,22 @@ export class PartitionReader {
             return { key: receipt.checkpoint.key, value: receipt.after, version };
         }
         const stored = await this.#load(signal);
-        return stored.value.equals(receipt.after) ? stored : undefined;
+        if (!stored.value.equals(receipt.after)) {
+            return undefined;
+        }
+        await this.#member.group.checkCurrent({ signal });
+        return stored;
+    }
+
+    #releasedFrom(checkpoint: Entry): Released | undefined {
+        return this.#released?.position.equals(checkpoint.value) ? this.#released : undefined;
     }
 
     async #load(signal: AbortSignal): Promise<Entry> {
         const { group } = this.#member;
         const found = await group.checkpoint(this.#number, { signal });
         if (!found) {
+            await group.checkCurrent({ signal });
             throw new ServiceError("NOT_FOUND", `consumer "${group.name}" was deleted`);
         }
         return found;

@@ -3,10 +3,11 @@
 // Invariants: the changes of a key arrive exactly once and in order, even across node and connection failures, or the
 // watch ends with an error; the changes that one request made in a shard arrive together; the position covers only the
 // changes that the caller has consumed.
+//
+// Not here: one subscription at a node (watch-feed), the unread changes (watch-buffer).
 
 import { isUint8Array } from "node:util/types";
-import { checkUint64, toBounds, toEntry, toKey } from "../arguments.js";
-import { type Stream, WATCH } from "../connection/channel.js";
+import { toBounds, toEntry, toKey, toVersion } from "../arguments.js";
 import type { Link } from "../connection/link.js";
 import { nextTimeoutMs } from "../connection/timeouts.js";
 import type { Bounds, CallOptions, Data, Entry } from "../data.js";
@@ -18,12 +19,16 @@ import { isEmpty, type KeyRange, rangeOf } from "../keys.js";
 import { Positions } from "../positions.js";
 import type { Scope } from "../scope.js";
 import { Troubles } from "../trouble.js";
-import { Deadline, ignore, onAbort, race, sleepUntil } from "../waiting.js";
+import { Deadline, onAbort, race, sleepUntil } from "../waiting.js";
+import type { ChangeBatch } from "./watch-buffer.js";
+import { Feed, type FeedEnd } from "./watch-feed.js";
 import { isBehind, Search } from "./watch-search.js";
 
 /** Between two tries to find a node that goes on, up to the longer. */
 const PAUSE_MIN_MS = 20;
 const PAUSE_MAX_MS = 1000;
+
+const RESUME_REASONS = { disconnected: "its stream broke", full: "its buffer was full" };
 
 /** `timeoutMs` applies only to starting the watch. `signal` also ends a running watch. */
 export interface WatchOptions extends Bounds, CallOptions {
@@ -60,17 +65,13 @@ interface Step {
     readonly place: bigint;
 }
 
-/** What one node tells. It is read only as fast as the caller takes commits. */
-interface Feed {
-    readonly stream: Stream<pb.WatchRequest, pb.WatchResponse>;
-    readonly answers: AsyncIterator<pb.WatchResponse, undefined>;
-}
-
 /**
  * Delivers changes one commit at a time. If its node fails, it retries indefinitely to resume on another. It fails with
  * the reason `POSITION_COLLECTED` if the changes that it missed have been compacted, or with `CLUSTER_MISMATCH` if
  * another cluster has replaced the client's (`UNREACHABLE` if that cluster has another CA). Leaving a `for await` loop
  * closes the watch.
+ *
+ * A watch that is not read delays no other. It stops when its buffer is full, and resumes when the buffer has been read.
  */
 export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
     readonly #scope: Scope;
@@ -151,8 +152,7 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
     }
 
     #drop(): void {
-        this.#feed?.stream.cancel();
-        this.#feed?.stream.destroy();
+        this.#feed?.close();
         this.#feed = undefined;
     }
 
@@ -186,35 +186,31 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         }
     }
 
-    /** The next whole commits; none if the node was lost before they were whole, since the next tells them from their begin. */
+    /** Waits for the next whole commits. Returns none if the watch had to resume. */
     async #receive(): Promise<Step[]> {
-        const begun: pb.KeyChange[][] = [];
-        for (;;) {
-            const response = (await this.#feed?.answers.next().catch(ignore))?.value?.response;
-            if (response?.$case === "changes") {
-                this.#scope.core.noteSeen(response.value.timestamp);
-                begun.push(response.value.changes);
-                if (!response.value.goesOn) {
-                    return toSteps(begun.flat(), response.value.position);
-                }
-            } else if (response?.$case !== "started") {
-                await this.#resume(response && ErrorResponse.read(response.value));
-                return [];
-            }
+        const received = (await this.#feed?.next()) ?? "closed";
+        if (typeof received === "string" || received instanceof ErrorResponse) {
+            await this.#resume(received);
+            return [];
         }
+        return toSteps(received);
     }
 
-    async #resume(ended: ErrorResponse | undefined): Promise<void> {
+    async #resume(end: FeedEnd): Promise<void> {
         this.#drop();
         // Where what proved who this client is has expired, it proves it again.
-        if (ended && ended.reason !== "UNAUTHENTICATED" && isFinal(ended)) {
-            throw ended.toError(UNSENT);
+        if (end instanceof ErrorResponse && end.reason !== "UNAUTHENTICATED" && isFinal(end)) {
+            throw end.toError(UNSENT);
         }
-        if (this.#goesOn()) {
-            const { core, name } = this.#scope;
-            core.settings.logger?.debug(`resuming a watch in ${name}: ${ended?.message ?? "its stream broke"}`);
+        if (end === "closed" || !this.#goesOn()) {
+            return;
         }
-        await this.#pause(performance.now() + PAUSE_MIN_MS * Math.random());
+        const { core, name } = this.#scope;
+        const why = end instanceof ErrorResponse ? end.message : RESUME_REASONS[end];
+        core.settings.logger?.debug(`resuming a watch in ${name}: ${why}`);
+        if (end !== "full") {
+            await this.#pause(performance.now() + PAUSE_MIN_MS * Math.random());
+        }
         await this.#open(new Deadline(Number.POSITIVE_INFINITY));
     }
 
@@ -286,28 +282,19 @@ export class Watch implements AsyncIterableIterator<Commit>, AsyncDisposable {
         return undefined;
     }
 
-    async #startAt({ channel }: Link, bearer: string, givenUp: AbortSignal): Promise<Positions | Failure> {
+    async #startAt(link: Link, bearer: string, givenUp: AbortSignal): Promise<Positions | Failure> {
+        const { channel } = link;
         if (givenUp.aborted || this.#stopping.signal.aborted) {
             return timedOut(channel.address, false);
         }
         const { core, wireName } = this.#scope;
-        const stream = channel.open(WATCH, bearer);
-        const ended = new Promise<Failure>((resolve) =>
-            stream.once("status", (last) => resolve(channel.explain(last))),
-        );
-        const feed: Feed = { stream, answers: stream[Symbol.asyncIterator]() };
-        this.#feed = feed;
         const header = { ...core.header(wireName, 0), timeoutMs: 0, wrongNode: 0 } as const;
         const start = { ...this.#start, header, after: this.#positions.toWire() };
-        stream.write({ watchId: 1n, request: { $case: "start", value: start } });
-        const first = (await feed.answers.next().catch(ignore))?.value;
-        if (!first) {
-            return ended;
+        this.#feed = new Feed(core, link, bearer, start);
+        const started = await this.#feed.confirmation;
+        if (started instanceof Failure) {
+            return started;
         }
-        if (first.response?.$case === "ended") {
-            return ErrorResponse.read(first.response.value);
-        }
-        const started = first.response?.$case === "started" ? first.response.value : undefined;
         if (started && started.afterTimestamp !== start.afterTimestamp) {
             return unsupported("watches that start after a version");
         }
@@ -341,7 +328,7 @@ function toAfterTimestamp({ after, afterVersion }: WatchOptions): bigint {
     if (after !== undefined) {
         throw invalid("afterVersion", "cannot be combined with after");
     }
-    const version = checkUint64("afterVersion", typeof afterVersion === "object" ? afterVersion?.at : afterVersion);
+    const version = toVersion("afterVersion", typeof afterVersion === "object" ? afterVersion?.at : afterVersion);
     if (version === 0n) {
         throw invalid("afterVersion", "must be above 0");
     }
@@ -356,7 +343,7 @@ function toPositions(after: Uint8Array | undefined): Positions {
     return positions;
 }
 
-function toSteps(changes: readonly pb.KeyChange[], position: pb.WatchPosition | undefined): Step[] {
+function toSteps({ changes, position }: ChangeBatch): Step[] {
     const range = position && !isEmpty(rangeOf(position)) ? rangeOf(position) : undefined;
     const steps: Step[] = [];
     for (const { entry, deleted, place, previous } of changes) {

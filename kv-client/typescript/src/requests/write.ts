@@ -79,7 +79,8 @@ export async function compareAndSet(
         : { applied: false, current: response.current && toEntry(response.current) };
 }
 
-export async function batch(scope: Scope, writes: Writes, deadline: Deadline): Promise<BatchResult> {
+/** An `OutOfBoundsError` counts the operations from `firstNumbered` on. */
+export async function batch(scope: Scope, writes: Writes, deadline: Deadline, firstNumbered = 0): Promise<BatchResult> {
     const { conditions, operations, reserve = 0n } = writes;
     const keys = [
         ...conditions.flatMap(keysOf),
@@ -103,7 +104,8 @@ export async function batch(scope: Scope, writes: Writes, deadline: Deadline): P
     });
     const { succeeded, commitTimestamp, deleted, failedCondition, current, values, boundViolation } = response;
     if (boundViolation) {
-        throw outOfBounds(boundViolation, operations, attempts);
+        const operation = boundViolation.operation - firstNumbered;
+        throw outOfBounds({ ...boundViolation, operation }, operations.slice(firstNumbered), attempts);
     }
     return succeeded
         ? withJson({ applied: true, version: commitTimestamp, deleted, ...(values.length > 0 && { values }) })

@@ -56,7 +56,13 @@ export interface RequestHeader {
   maintenance: boolean;
   usesDiskReserve: boolean;
   ingest: boolean;
+  keyspaceIdentity: KeyspaceIdentity | undefined;
   responseBytesMax: number;
+}
+
+export interface KeyspaceIdentity {
+  id: number;
+  generation: bigint;
 }
 
 export interface TraceContext {
@@ -324,6 +330,7 @@ export interface ScanRequest {
   countOnly: boolean;
   pageBytes?: number | undefined;
   routeKey?: Buffer | undefined;
+  userKeysOnly: boolean;
 }
 
 export interface ScanResponse {
@@ -334,6 +341,7 @@ export interface ScanResponse {
   reverse: boolean;
   examined: number;
   covered: ScannedRange | undefined;
+  userKeysOnly: boolean;
 }
 
 export interface ScannedRange {
@@ -611,6 +619,7 @@ function createBaseRequestHeader(): RequestHeader {
     maintenance: false,
     usesDiskReserve: false,
     ingest: false,
+    keyspaceIdentity: undefined,
     responseBytesMax: 0,
   };
 }
@@ -682,6 +691,9 @@ export const RequestHeader: MessageFns<RequestHeader> = {
     }
     if (message.ingest !== false) {
       writer.uint32(136).bool(message.ingest);
+    }
+    if (message.keyspaceIdentity !== undefined) {
+      KeyspaceIdentity.encode(message.keyspaceIdentity, writer.uint32(146).fork()).join();
     }
     if (message.responseBytesMax !== 0) {
       writer.uint32(152).uint32(message.responseBytesMax);
@@ -830,12 +842,80 @@ export const RequestHeader: MessageFns<RequestHeader> = {
             message.ingest = reader.bool();
             continue;
           }
+          case 18: {
+            if (tag !== 146) {
+              break;
+            }
+
+            message.keyspaceIdentity = KeyspaceIdentity.decode(reader, reader.uint32());
+            continue;
+          }
           case 19: {
             if (tag !== 152) {
               break;
             }
 
             message.responseBytesMax = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseKeyspaceIdentity(): KeyspaceIdentity {
+  return { id: 0, generation: 0n };
+}
+
+export const KeyspaceIdentity: MessageFns<KeyspaceIdentity> = {
+  encode(message: KeyspaceIdentity, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.id !== 0) {
+      writer.uint32(8).uint32(message.id);
+    }
+    if (message.generation !== 0n) {
+      if (BigInt.asUintN(64, message.generation) !== message.generation) {
+        throw new globalThis.Error("value provided for field message.generation of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.generation);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): KeyspaceIdentity {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseKeyspaceIdentity();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.id = reader.uint32();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.generation = reader.uint64() as bigint;
             continue;
           }
         }
@@ -3838,6 +3918,7 @@ function createBaseScanRequest(): ScanRequest {
     countOnly: false,
     pageBytes: undefined,
     routeKey: undefined,
+    userKeysOnly: false,
   };
 }
 
@@ -3881,6 +3962,9 @@ export const ScanRequest: MessageFns<ScanRequest> = {
     }
     if (message.routeKey !== undefined) {
       writer.uint32(106).bytes(message.routeKey);
+    }
+    if (message.userKeysOnly !== false) {
+      writer.uint32(112).bool(message.userKeysOnly);
     }
     return writer;
   },
@@ -4002,6 +4086,14 @@ export const ScanRequest: MessageFns<ScanRequest> = {
             message.routeKey = Buffer.from(reader.bytes());
             continue;
           }
+          case 14: {
+            if (tag !== 112) {
+              break;
+            }
+
+            message.userKeysOnly = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4024,6 +4116,7 @@ function createBaseScanResponse(): ScanResponse {
     reverse: false,
     examined: 0,
     covered: undefined,
+    userKeysOnly: false,
   };
 }
 
@@ -4052,6 +4145,9 @@ export const ScanResponse: MessageFns<ScanResponse> = {
     }
     if (message.covered !== undefined) {
       ScannedRange.encode(message.covered, writer.uint32(58).fork()).join();
+    }
+    if (message.userKeysOnly !== false) {
+      writer.uint32(64).bool(message.userKeysOnly);
     }
     return writer;
   },
@@ -4123,6 +4219,14 @@ export const ScanResponse: MessageFns<ScanResponse> = {
             }
 
             message.covered = ScannedRange.decode(reader, reader.uint32());
+            continue;
+          }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.userKeysOnly = reader.bool();
             continue;
           }
         }

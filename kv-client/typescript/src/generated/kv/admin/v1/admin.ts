@@ -80,6 +80,7 @@ export interface Keyspace {
   isRedisCopy: boolean;
   fastFailover: boolean;
   formerVoters: VoterSet[];
+  isRetentionForConsumers: boolean;
 }
 
 export interface VoterSet {
@@ -174,6 +175,7 @@ function createBaseKeyspace(): Keyspace {
     isRedisCopy: false,
     fastFailover: false,
     formerVoters: [],
+    isRetentionForConsumers: false,
   };
 }
 
@@ -256,6 +258,9 @@ export const Keyspace: MessageFns<Keyspace> = {
     }
     for (const v of message.formerVoters) {
       VoterSet.encode(v!, writer.uint32(162).fork()).join();
+    }
+    if (message.isRetentionForConsumers !== false) {
+      writer.uint32(168).bool(message.isRetentionForConsumers);
     }
     return writer;
   },
@@ -431,6 +436,14 @@ export const Keyspace: MessageFns<Keyspace> = {
             }
 
             message.formerVoters.push(VoterSet.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 21: {
+            if (tag !== 168) {
+              break;
+            }
+
+            message.isRetentionForConsumers = reader.bool();
             continue;
           }
         }
