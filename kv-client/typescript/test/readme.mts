@@ -20,10 +20,14 @@ const TSC = join(import.meta.dirname, "../../node_modules/.bin/tsc");
 /** What blocks print, by their headings. */
 const PRINTED: Record<string, RegExp> = {
     Data: /^booked\n.*seat:7 belonged to user:1\n$/s,
+    JSON: /^true\n$/,
+    "Ordered keys and pages": /^\[ 10, 9 \]\n\[ 8 \]\n$/,
+    "Internal rows": /^2 0\n$/,
+    "Adds, guards and TTLs in transactions": /^\[ 'a lamp for 9', '2' \] 3\d{6}\n$/,
     "Counters and ranges": /^5n\n1\n1 true\n$/,
     "List, then watch": /^flag:dark is on\nflag:dark is gone\n$/,
     Elections: /^10.0.0.7:80 true\n$/,
-    Consumers: /^order:7 is paid\n$/,
+    Consumers: /^order:7 is paid, in attempt 2\n$/,
     "Logging, metrics and tracing": /^get took \d+ ms\n$/m,
     Transactions: /^welcome\n$/,
     Watches: /^color:sky is blue\n$/,
