@@ -1,7 +1,9 @@
 package kv.client;
 
 import com.google.protobuf.Any;
+import com.google.protobuf.Duration;
 import com.google.rpc.ErrorInfo;
+import com.google.rpc.RetryInfo;
 import io.grpc.Metadata;
 import io.grpc.Server;
 import io.grpc.ServerCall;
@@ -28,13 +30,15 @@ import kv.v1.Kv;
 /** A node on loopback whose watches and replies a test speaks for, where the fake cluster is not enough. */
 final class Puppet implements AutoCloseable {
     /** A watch that a client has asked for, and who it said it is. */
-    record Asked(ServerCall<Kv.WatchRequest, Kv.WatchResponse> call, Kv.StartWatch start, String authorization) {
+    record Asked(
+            ServerCall<Kv.WatchRequest, Kv.WatchResponse> call, long id, Kv.StartWatch start, String authorization) {
         void send(Kv.WatchResponse.Builder response) {
-            call.sendMessage(response.setWatchId(1).build());
+            call.sendMessage(response.setWatchId(id).build());
         }
     }
 
     final BlockingQueue<Asked> watches = new LinkedBlockingQueue<>();
+    final BlockingQueue<Long> stoppedWatches = new LinkedBlockingQueue<>();
     final BlockingQueue<Kv.PipelineCall> calls = new LinkedBlockingQueue<>();
     final AtomicBoolean answersPings = new AtomicBoolean(true);
     final AtomicInteger callsMax = new AtomicInteger();
@@ -59,15 +63,7 @@ final class Puppet implements AutoCloseable {
                                                 .setClusterId("slow")
                                                 .addShards(route())
                                                 .build()))))
-                .addMethod(
-                        Rpc.WATCH,
-                        (call, headers) -> listen(
-                                call,
-                                request -> watches.add(new Asked(
-                                        call,
-                                        request.getStart(),
-                                        String.valueOf(headers.get(Metadata.Key.of(
-                                                "authorization", Metadata.ASCII_STRING_MARSHALLER)))))));
+                .addMethod(Rpc.WATCH, (call, headers) -> listen(call, request -> receive(call, headers, request)));
         var access = ServerServiceDefinition.builder("kv.access.v1.AccessService")
                 .addMethod(
                         Rpc.LOGIN,
@@ -123,6 +119,17 @@ final class Puppet implements AutoCloseable {
         sendReplies();
     }
 
+    private void receive(
+            ServerCall<Kv.WatchRequest, Kv.WatchResponse> stream, Metadata headers, Kv.WatchRequest request) {
+        if (request.hasStop()) {
+            stoppedWatches.add(request.getWatchId());
+        } else {
+            String authorization = headers.get(Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER));
+            watches.add(new Asked(stream, request.getWatchId(), request.getStart(), String.valueOf(authorization)));
+        }
+        stream.request(1);
+    }
+
     /** Scripts the reply to the next call, which may already have arrived. */
     synchronized void reply(Kv.PipelineReply.Builder reply) {
         replies.add(reply);
@@ -138,6 +145,20 @@ final class Puppet implements AutoCloseable {
     void refuse(String reason) {
         var info = ErrorInfo.newBuilder().setDomain("kv.v1").setReason(reason).build();
         reply(Kv.PipelineReply.newBuilder().setFailure(Kv.Failure.newBuilder().addDetails(Any.pack(info))));
+    }
+
+    /** Refuses the next call with a retry delay that exceeds its deadline. */
+    void refuseUntilTooLate() {
+        var info =
+                ErrorInfo.newBuilder().setDomain("kv.v1").setReason("NO_LEADER").build();
+        var retry = RetryInfo.newBuilder()
+                .setRetryDelay(Duration.newBuilder().setSeconds(3600))
+                .build();
+        reply(Kv.PipelineReply.newBuilder()
+                .setFailure(Kv.Failure.newBuilder()
+                        .setMessage("no leader")
+                        .addDetails(Any.pack(info))
+                        .addDetails(Any.pack(retry))));
     }
 
     private static <Q, R> ServerCall.Listener<Q> listen(ServerCall<Q, R> call, Consumer<Q> heard) {

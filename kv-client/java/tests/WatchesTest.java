@@ -3,14 +3,19 @@ package kv.client;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertNotEquals;
+import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.google.protobuf.Any;
 import com.google.rpc.ErrorInfo;
 import io.grpc.Metadata;
+import io.grpc.ServerCall;
 import io.grpc.Status;
 import java.time.Duration;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
@@ -74,28 +79,121 @@ final class WatchesTest {
                 .toList();
     }
 
+    private record Started(AsyncWatcher watcher, Puppet.Asked asked) {}
+
+    private Started startAnother() throws InterruptedException {
+        CompletableFuture<AsyncWatcher> starting = kv.async().keyspace("other").watch(Watch.all());
+        Puppet.Asked asked = node.watches.take();
+        start(asked, 1);
+        return new Started(starting.join(), asked);
+    }
+
     @Test
-    void aLostConnectionReleasesUnreadMessagesAndTheWatchResumesBeforeThem() throws InterruptedException {
+    void aLostConnectionClosesItsStreamAndTheWatchResumesAfterItsBuffer() throws InterruptedException {
         Core core = kv.requests.scope().core;
         Pipeline pipeline =
                 core.jobs.await(job -> core.pool.get(node.address()).pipeline(job, Deadline.after(Fake.PATIENT)));
+        Started other = startAnother();
         emit(first, 2, "a2");
-        emit(first, 3, "b3");
-        first.call().close(Status.PERMISSION_DENIED, new Metadata());
-        // This reply follows these messages on the same connection.
-        node.reply(Kv.PipelineReply.newBuilder().setGet(Kv.GetResponse.getDefaultInstance()));
-        assertEquals(Optional.empty(), kv.get("a"));
+        emit(first, 0, "b3");
+        emit(other.asked, 2, "x2");
+        assertEquals(List.of("x2"), keys(other.watcher.next()));
 
         core.jobs.loop.execute(() -> pipeline.end(false, "the test ends the connection"));
         Fake.await(() -> CompletableFuture.supplyAsync(pipeline.watches::isEmpty, core.jobs.loop)
                 .join());
 
+        assertEquals(List.of("a2"), keys(watcher.next()));
         CompletableFuture<Optional<Commit>> next = watcher.next();
         Puppet.Asked second = node.watches.take();
-        assertEquals(List.of(at(1)), second.start().getAfterList());
-        start(second, 1);
-        emit(second, 2, "a2");
-        assertEquals(List.of("a2"), keys(next));
+        assertEquals(List.of(at(2)), second.start().getAfterList());
+        start(second, 2);
+        emit(second, 3, "b3");
+        assertEquals(List.of("b3"), keys(next));
+    }
+
+    @Test
+    void watchesShareAStreamAndEndAlone() throws InterruptedException {
+        Started closed = startAnother();
+        Started failed = startAnother();
+        assertSame(first.call(), closed.asked.call());
+        emit(first, 0, "a2");
+        emit(failed.asked, 2, "x2");
+        end(failed.asked, "POSITION_COLLECTED");
+        closed.watcher.close();
+        assertEquals(closed.asked.id(), node.stoppedWatches.take());
+        emit(first, 2, "b2");
+        assertEquals(List.of("a2", "b2"), keys(watcher.next()));
+        assertEquals(List.of("x2"), keys(failed.watcher.next()));
+        assertInstanceOf(KvException.PositionCollected.class, Fake.failure(failed.watcher.next()));
+    }
+
+    @Test
+    void aFullWatchIsStoppedAndResumesWhenItHasBeenRead() throws InterruptedException {
+        Started other = startAnother();
+        var large = Kv.KeyValue.newBuilder()
+                .setKey(Bytes.of("a2").wire)
+                .setValue(Bytes.of(new byte[Unread.BYTES_MAX]).wire);
+        first.send(Kv.WatchResponse.newBuilder()
+                .setChanges(Kv.WatchChanges.newBuilder()
+                        .setGoesOn(true)
+                        .addChanges(Kv.KeyChange.newBuilder().setPlace(2).setEntry(large))));
+        emit(first, 2, "b2");
+        assertEquals(first.id(), node.stoppedWatches.take());
+        emit(first, 3, "z3");
+        emit(other.asked, 2, "x2");
+        assertEquals(List.of("x2"), keys(other.watcher.next()));
+
+        assertEquals(List.of(at(1)), watcher.position().parts);
+        assertEquals(List.of("a2", "b2"), keys(watcher.next()));
+        var next = watcher.next();
+        Puppet.Asked resumed = node.watches.take();
+        assertNotEquals(first.id(), resumed.id());
+        assertEquals(List.of(at(2)), resumed.start().getAfterList());
+        end(first, "POSITION_COLLECTED");
+        start(resumed, 2);
+        emit(resumed, 3, "c3");
+        assertEquals(List.of("c3"), keys(next));
+    }
+
+    @Test
+    void progressMovesAnUnreadWatchWithoutFillingIt() throws InterruptedException {
+        Started other = startAnother();
+        emit(first, 2, "a2");
+        for (int place = 3; place <= 5000; place++) {
+            emit(first, place);
+        }
+        emit(other.asked, 2, "x2");
+        assertEquals(List.of("x2"), keys(other.watcher.next()));
+        assertEquals(List.of(at(1)), watcher.position().parts);
+        assertEquals(List.of("a2"), keys(watcher.next()));
+        assertEquals(List.of(at(5000)), watcher.position().parts);
+    }
+
+    @Test
+    void aCancelledOrOversizedStartLeavesTheStreamOpen() throws InterruptedException {
+        var cancelled = kv.async().watch(Watch.all());
+        long id = node.watches.take().id();
+        assertTrue(cancelled.cancel(false));
+        assertEquals(id, node.stoppedWatches.take());
+        var oversized = kv.async().watch(Watch.key(Bytes.of(new byte[Rpc.MESSAGE_BYTES_MAX])));
+        assertInstanceOf(KvException.InvalidRequest.class, Fake.failure(oversized));
+        emit(first, 2, "a2");
+        assertEquals(List.of("a2"), keys(watcher.next()));
+    }
+
+    @Test
+    void aFullStreamIsFollowedByAnother() throws InterruptedException {
+        for (int watch = 0; watch < WatchStream.WATCHES_MAX; watch++) {
+            var _ = kv.async().watch(Watch.all());
+        }
+        Map<ServerCall<?, ?>, Integer> streams = new HashMap<>(Map.of(first.call(), 1));
+        for (int watch = 0; watch < WatchStream.WATCHES_MAX; watch++) {
+            streams.merge(node.watches.take().call(), 1, Integer::sum);
+        }
+        assertEquals(
+                List.of(1, WatchStream.WATCHES_MAX),
+                streams.values().stream().sorted().toList());
     }
 
     @Test

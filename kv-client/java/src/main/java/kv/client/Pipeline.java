@@ -35,9 +35,6 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     /** A message of several calls stays around this size: more only delays the first of them. */
     private static final int GATHERED_BYTES_MAX = 1 << 20;
 
-    /** Tags and lengths around one call, generously. */
-    private static final int CALL_OVERHEAD_BYTES = 32;
-
     /** Who was not let in tries again after this. */
     private static final Duration DENIED = Duration.ofSeconds(1);
 
@@ -87,7 +84,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     /** Done once the node has answered, or refused the login. */
     final CompletableFuture<Pipeline> opened = new CompletableFuture<>();
 
-    /** The watches on this connection whose gRPC calls have not closed. */
+    /** The streams of this connection's watches. There is at most one, unless it is full. */
     final Set<WatchStream> watches = new LinkedHashSet<>();
 
     final ManagedChannel channel;
@@ -187,14 +184,8 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         if (!allowance.isZero()) {
             message = request.apply(named, until).setId(id).build();
         }
+        Rpc.checkFits(message);
         Call call = new Call(message, !named.isEmpty(), limit);
-        if (size(call) > Rpc.MESSAGE_BYTES_MAX) {
-            // The node would end the stream, and with it everybody's calls.
-            throw Refusal.foreseen(
-                    "INVALID_REQUEST",
-                    "invalid request: it holds " + size(call) + " bytes; at most " + Rpc.MESSAGE_BYTES_MAX
-                            + " fit into a message");
-        }
         waiting.put(id, call);
         unsent.add(call);
         if (silentSince == null) {
@@ -294,10 +285,6 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         }
     }
 
-    private static int size(Call call) {
-        return call.request.getSerializedSize() + CALL_OVERHEAD_BYTES;
-    }
-
     /** Writes only what the transport takes now: the rest stays here, where it can be given up. */
     private void flush() {
         isFlushDue = false;
@@ -311,7 +298,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
                     calls.remove();
                     continue;
                 }
-                bytes += size(call);
+                bytes += Rpc.framedSize(call.request);
                 if (bytes > GATHERED_BYTES_MAX && message.getCallsCount() > 0) {
                     break;
                 }
@@ -413,7 +400,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         }
         ended = why;
         pings.stop();
-        watches.forEach(WatchStream::discardUnread);
+        watches.forEach(WatchStream::drain);
         channel.shutdownNow();
         if (!isRetired) {
             owner.ended(failed || !opened.isDone(), why);

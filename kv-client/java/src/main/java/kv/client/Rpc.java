@@ -22,6 +22,9 @@ final class Rpc {
     /** Largest message either way. */
     static final int MESSAGE_BYTES_MAX = 8 << 20;
 
+    /** Tags and lengths around one request on a stream, generously. */
+    private static final int REQUEST_OVERHEAD_BYTES = 32;
+
     static final MethodDescriptor<Kv.PipelineRequest, Kv.PipelineResponse> PIPELINE = method(
             MethodDescriptor.MethodType.BIDI_STREAMING,
             "kv.v1.KvService/Pipeline",
@@ -74,6 +77,21 @@ final class Rpc {
                 .setType(type)
                 .setFullMethodName(name)
                 .build();
+    }
+
+    static int framedSize(Message request) {
+        return request.getSerializedSize() + REQUEST_OVERHEAD_BYTES;
+    }
+
+    /** Refuses an oversized request, for which the node would end a stream that other requests share. */
+    static void checkFits(Message request) {
+        int size = framedSize(request);
+        if (size > MESSAGE_BYTES_MAX) {
+            throw Refusal.foreseen(
+                    "INVALID_REQUEST",
+                    "invalid request: it holds " + size + " bytes; at most " + MESSAGE_BYTES_MAX
+                            + " fit into a message");
+        }
     }
 
     /** Fails with a {@link Miss}. Whoever completes the future from outside ends the call. */

@@ -9,7 +9,16 @@ import kv.v1.Kv;
 
 /** The queue of a watch's undelivered commits. The event loop produces, and the caller's threads consume. */
 final class Unread {
-    private final Deque<Commit> commits = new ArrayDeque<>();
+    /** The size at which the watch is paused. The queue exceeds it by at most one message, or one larger commit. */
+    static final int BYTES_MAX = 1 << 20;
+
+    /** The memory of a change apart from its keys and values. */
+    private static final int CHANGE_OVERHEAD_BYTES = 256;
+
+    private record Queued(Commit commit, long bytes) {}
+
+    private final Deque<Queued> commits = new ArrayDeque<>();
+    private long bytes;
 
     /** Of a commit whose rest is still to come. */
     private final List<Kv.KeyChange> begun = new ArrayList<>();
@@ -39,12 +48,16 @@ final class Unread {
             taken = received;
         }
         List<Event> events = new ArrayList<>();
+        long commitBytes = 0;
         for (int at = 0; at < begun.size(); at++) {
             long place = begun.get(at).getPlace();
             events.add(Event.of(begun.get(at)));
+            commitBytes += begun.get(at).getSerializedSize() + CHANGE_OVERHEAD_BYTES;
             if (at + 1 == begun.size() || begun.get(at + 1).getPlace() != place) {
                 reach(changes, place);
-                commits.add(new Commit(List.copyOf(events), received));
+                commits.add(new Queued(new Commit(List.copyOf(events), received), commitBytes));
+                bytes += commitBytes;
+                commitBytes = 0;
                 events.clear();
             }
         }
@@ -59,13 +72,20 @@ final class Unread {
         }
     }
 
+    /** Counts only complete commits, so that a watch makes progress however large a commit is. */
+    synchronized boolean isFull() {
+        return bytes >= BYTES_MAX;
+    }
+
     synchronized Optional<Commit> peek() {
-        return Optional.ofNullable(commits.peek());
+        return Optional.ofNullable(commits.peek()).map(Queued::commit);
     }
 
     /** The caller has what {@link #peek} gave. */
     synchronized void take() {
-        taken = commits.remove().position();
+        Queued first = commits.remove();
+        taken = first.commit.position();
+        bytes -= first.bytes;
     }
 
     synchronized Position taken() {

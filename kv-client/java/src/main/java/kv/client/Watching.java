@@ -16,9 +16,10 @@ import org.jspecify.annotations.Nullable;
 
 /**
  * Keeps a watch running across node failures, reconnecting indefinitely. The changes of a key arrive exactly once and
- * in order, or the watch ends with an error. Confined to the event loop, except for {@link #unread}.
+ * in order, or the watch ends with an error. A watch whose buffer is full is stopped at its node, and resumes from its
+ * position once the buffer has been read. Confined to the event loop, except for {@link #unread}.
  */
-final class Watching {
+final class Watching implements WatchStream.Receiver {
     /** Between two rounds over all nodes. */
     private static final long PAUSE_MIN = TimeUnit.MILLISECONDS.toNanos(20);
 
@@ -28,7 +29,7 @@ final class Watching {
     final Core core;
     private final RouteCache scope;
     private final Watch watch;
-    private @Nullable WatchStream stream;
+    private WatchStream.@Nullable Subscription subscription;
     private @Nullable KvException failure;
     private @Nullable Job reader;
     private boolean isClosed;
@@ -76,31 +77,41 @@ final class Watching {
     }
 
     private CompletableFuture<Boolean> read(Job job) {
-        WatchStream current = stream;
         if (failure != null) {
             return failedFuture(failure);
         }
-        if (current == null) {
-            news = new CompletableFuture<>();
-            if (search == null) {
-                core.jobs.background(this::reopen);
-            }
-            return job.own(news);
+        news = new CompletableFuture<>();
+        if (subscription == null && search == null) {
+            core.jobs.background(this::reopen);
         }
-        CompletableFuture<Boolean> taken = current.next(job::own).thenApply(message -> {
-            core.noteSeen(message.getChanges().getTimestamp());
-            unread.add(message.getChanges());
-            return true;
-        });
-        return Futures.recover(taken, Miss.class, miss -> {
-            current.close();
-            stream = null;
-            // Whoever refuses the token refuses it again at the start, unless a login helps.
-            if (miss instanceof Refusal refusal && isFinal(refusal) && !refusal.is("UNAUTHENTICATED")) {
-                failure = refusal.told(Outcome.NOT_APPLIED);
-            }
-            return completedFuture(false);
-        });
+        return job.own(news);
+    }
+
+    @Override
+    public void changed(Kv.WatchChanges changes) {
+        core.noteSeen(changes.getTimestamp());
+        unread.add(changes);
+        if (unread.isFull()) {
+            unsubscribe();
+        }
+        news.complete(true);
+    }
+
+    @Override
+    public void ended(Miss why) {
+        subscription = null;
+        // Whoever refuses the token refuses it again at the start, unless a login helps.
+        if (why instanceof Refusal refusal && isFinal(refusal) && !refusal.is("UNAUTHENTICATED")) {
+            failure = refusal.told(Outcome.NOT_APPLIED);
+        }
+        news.complete(false);
+    }
+
+    private void unsubscribe() {
+        if (subscription != null) {
+            subscription.close();
+            subscription = null;
+        }
     }
 
     private CompletableFuture<Boolean> reopen(Job job) {
@@ -124,9 +135,7 @@ final class Watching {
 
     void close() {
         isClosed = true;
-        if (stream != null) {
-            stream.close();
-        }
+        unsubscribe();
         if (search != null) {
             search.stop(KvException.cancelled());
         }
@@ -205,24 +214,19 @@ final class Watching {
                     Kv.RequestHeader.newBuilder().setClusterId(core.cluster).setKeyspace(scope.wireName);
             // A resumed watch has a position, which replaces the version.
             long afterVersion = unread.received().parts.isEmpty() ? watch.wire.getAfterTimestamp() : 0;
-            WatchStream asked = WatchStream.open(
-                    pipeline,
-                    watch.wire.toBuilder()
-                            .setHeader(header)
-                            .setAfterTimestamp(afterVersion)
-                            .addAllAfter(unread.received().parts)
-                            .build());
-            CompletableFuture<Optional<Boolean>> started = asked.next(
-                            wait -> job.own(wait, until, () -> Silence.timedOut(false)))
-                    .thenApply(first -> {
-                        if (!first.hasStarted()) {
-                            throw Silence.lost("the node did not confirm that the watch has started", false);
-                        }
-                        if (first.getStarted().getAfterTimestamp() != afterVersion) {
+            Kv.StartWatch start = watch.wire.toBuilder()
+                    .setHeader(header)
+                    .setAfterTimestamp(afterVersion)
+                    .addAllAfter(unread.received().parts)
+                    .build();
+            WatchStream.Subscription asked = WatchStream.subscribe(pipeline, start, Watching.this);
+            CompletableFuture<Optional<Boolean>> started = job.own(asked.started, until, () -> Silence.timedOut(false))
+                    .thenApply(confirmed -> {
+                        if (confirmed.getAfterTimestamp() != afterVersion) {
                             throw KvException.unsupported("watches after a version");
                         }
-                        unread.started(Position.of(first.getStarted().getPositionsList()));
-                        stream = asked;
+                        unread.started(Position.of(confirmed.getPositionsList()));
+                        subscription = asked;
                         pipeline.accepted();
                         core.answered(node);
                         return Optional.of(true);
