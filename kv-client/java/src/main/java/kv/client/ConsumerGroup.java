@@ -64,6 +64,21 @@ public record ConsumerGroup(String name, Bytes prefix, int partitions) {
         return new Bytes(Bytes.of(partitions + " ").wire.concat(prefix.wire));
     }
 
+    /** Holds while this is the stored definition, even if the group was restored or created again with it. */
+    Condition isDefined() {
+        return Condition.value(key(name), value());
+    }
+
+    KvException deleted() {
+        return KvException.of("NOT_FOUND", Outcome.NOT_APPLIED, "consumer \"" + name + "\" was deleted");
+    }
+
+    KvException replaced() {
+        return KvException.refused("consumer \"" + name
+                + "\" was deleted and created again with another prefix or number of partitions: leave it and"
+                + " join again");
+    }
+
     /** The base key of the shared lock that all members hold. */
     String membersKey() {
         return key(name).text() + ":members";

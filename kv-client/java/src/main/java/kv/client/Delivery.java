@@ -12,18 +12,22 @@ public final class Delivery implements AutoCloseable {
     /** Completed on the event loop with the new checkpoint, or with empty if the delivery was closed. */
     final CompletableFuture<Optional<Checkpoint>> settled = new CompletableFuture<>();
 
+    final Checkpoint before;
+    final Position after;
+
     private final PartitionReader reader;
     private final Requests requests;
     private final List<Event> events;
-    private final Checkpoint before;
-    private final Position after;
+    private final int attempt;
+    private volatile boolean wasReceived = true;
 
-    Delivery(PartitionReader reader, List<Event> events, Checkpoint before, Position after) {
+    Delivery(PartitionReader reader, List<Event> events, Checkpoint before, Position after, int attempt) {
         this.reader = reader;
         this.requests = reader.requests;
         this.events = List.copyOf(events);
         this.before = before;
         this.after = after;
+        this.attempt = attempt;
     }
 
     /** Returns the changes, which are in order for each key. */
@@ -34,6 +38,14 @@ public final class Delivery implements AutoCloseable {
     /** Returns the zero-based number of the partition. */
     public int partition() {
         return reader.partition;
+    }
+
+    /**
+     * Returns how often this member has received the partition's first unacknowledged change, counting from 1. A
+     * handler can use it to set aside a change that always fails.
+     */
+    public int attempt() {
+        return attempt;
     }
 
     /** Returns false once another member may receive the changes of this partition. */
@@ -56,6 +68,8 @@ public final class Delivery implements AutoCloseable {
     /**
      * Acknowledges the changes atomically with a batch, so that their processing takes effect exactly once. If a
      * condition of the batch fails, nothing is written: try another batch, or close the delivery.
+     *
+     * <p>A delivery has about 100 changes by default, but a batch at most 64 adds: sum them first.
      */
     public WriteResult acknowledgeWith(Batch batch) {
         return requests.jobs().await(write(batch));
@@ -74,10 +88,23 @@ public final class Delivery implements AutoCloseable {
         return transaction.start(writeIn(transaction.run)).thenAccept(written -> {});
     }
 
-    /** Lets the partition continue. The changes are redelivered unless they were acknowledged. */
+    /**
+     * Lets the partition continue. Unacknowledged changes are redelivered after 100 ms, which doubles with each attempt
+     * up to 10 s.
+     */
     @Override
     public void close() {
         requests.jobs().loop.execute(() -> settled.complete(Optional.empty()));
+    }
+
+    /** Closes a delivery that has not reached the application, and so is no attempt. */
+    void takeBack() {
+        wasReceived = false;
+        close();
+    }
+
+    boolean wasReceived() {
+        return wasReceived;
     }
 
     private Job.Work<WriteResult> write(Batch batch) {

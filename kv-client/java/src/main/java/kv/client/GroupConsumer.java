@@ -19,9 +19,11 @@ public final class GroupConsumer implements AutoCloseable {
 
     /**
      * Waits for changes in one of this member's partitions. Returns empty once the member has left. If a partition cannot
-     * be read, the call throws its error and may be repeated: the other partitions continue.
+     * be read, the call throws its error and may be repeated: the other partitions continue. The reason is {@code
+     * NOT_FOUND} if the group was deleted, and {@code REFUSED} if it was created again with another definition.
      *
-     * @throws KvException.PositionCollected if the group must be {@linkplain Keyspace#resetConsumer reset}
+     * @throws KvException.PositionCollected if the group has fallen behind the keyspace's retention, and must be
+     *     {@linkplain Keyspace#resetConsumer reset}
      */
     public Optional<Delivery> next() {
         return jobs.await(member.queue::take);
@@ -35,7 +37,7 @@ public final class GroupConsumer implements AutoCloseable {
 
     /** The asynchronous form of {@link #next()}. Cancelling the future loses no changes. */
     public CompletableFuture<Optional<Delivery>> nextAsync() {
-        return jobs.start(member.queue::take, unwanted -> unwanted.ifPresent(Delivery::close));
+        return jobs.start(member.queue::take, unwanted -> unwanted.ifPresent(Delivery::takeBack));
     }
 
     /** Leaves the group and waits until the partitions are released. Unacknowledged changes go to other members. */

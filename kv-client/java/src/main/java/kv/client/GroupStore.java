@@ -35,15 +35,25 @@ record GroupStore(Requests requests, ConsumerRequest request) {
         });
     }
 
+    /** Returns the error for a member of {@code joined} if the stored definition is absent or another. */
+    CompletableFuture<Optional<KvException>> staleness(Job job, ConsumerGroup joined) {
+        return requests.withReads(ReadMode.LINEARIZABLE).get(key()).run(job).thenApply(found -> {
+            if (found.isEmpty()) {
+                return Optional.of(joined.deleted());
+            }
+            return found.get().value().equals(joined.value()) ? Optional.empty() : Optional.of(joined.replaced());
+        });
+    }
+
     CompletableFuture<Boolean> reset(Job job) {
-        return ifDefined(job, group -> start(job, group, new Batch().require(Condition.value(key(), group.value()))));
+        return ifDefined(job, group -> start(job, group, new Batch().require(group.isDefined())));
     }
 
     CompletableFuture<Boolean> delete(Job job) {
         return ifDefined(
                 job,
                 group -> Page.list(requests, key().text()).run(job).thenCompose(entries -> {
-                    Batch batch = new Batch().require(Condition.exists(key()));
+                    Batch batch = new Batch().require(group.isDefined());
                     for (Entry entry : entries) {
                         if (entry.key().text().startsWith(group.membersKey() + ":")) {
                             throw KvException.refused("consumer \"" + group.name() + "\" has members: stop them first");

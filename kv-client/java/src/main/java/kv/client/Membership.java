@@ -11,12 +11,14 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import org.jspecify.annotations.Nullable;
 
 /**
  * Keeps a member in its consumer group, and locks the partitions that are assigned to it. All members hold one shared
  * lock, whose claims list them in join order. Confined to the client's event loop.
  *
- * <p>Invariant: members that see the same claims compute the same assignment, in every language.
+ * <p>Invariants: members that see the same claims compute the same assignment, in every language; a member that finds
+ * its group deleted or redefined is stale, and holds no lock and writes nothing until its own definition is back.
  */
 final class Membership {
     private static final Duration RETRY_BACKOFF = Duration.ofSeconds(1);
@@ -25,14 +27,23 @@ final class Membership {
     final ConsumerRequest request;
     final ConsumerGroup group;
     final DeliveryQueue queue = new DeliveryQueue();
+    final Redeliveries redeliveries = new Redeliveries();
 
     /** Stopped when the member leaves or the client is closed. */
-    final Job life;
+    private final Job life;
+
+    /** A child of {@link #life} that owns the readers, and is also stopped when the member becomes stale. */
+    private @Nullable Job term;
 
     private final Map<Integer, Job> assigned = new HashMap<>();
-    private final List<CompletableFuture<Boolean>> readers = new ArrayList<>();
+
+    /** The readers and lock releases for which leaving waits. */
+    private final List<CompletableFuture<Boolean>> running = new ArrayList<>();
+
     private final CompletableFuture<Boolean> left = new CompletableFuture<>();
-    private Lock membership;
+
+    /** Null while the member is stale, and after its claim has expired. */
+    private @Nullable Lock membership;
 
     private Membership(Requests requests, ConsumerRequest request, ConsumerGroup group, Lock membership) {
         this.requests = requests.withReads(ReadMode.LINEARIZABLE);
@@ -45,9 +56,15 @@ final class Membership {
     static Job.Work<Membership> join(Requests requests, ConsumerRequest request) {
         GroupStore store = new GroupStore(requests, requireNonNull(request, "request"));
         return job -> store.define(job)
-                .thenCompose(group -> enroll(requests, request, group)
-                        .run(job)
-                        .thenApply(lock -> new Membership(requests, request, group, lock)));
+                .thenCompose(group -> enroll(requests, request, group).run(job).thenCompose(lock -> {
+                    // The group could be deleted until it had this member.
+                    CompletableFuture<Membership> joined = store.staleness(job, group)
+                            .thenCompose(stale -> stale.isPresent()
+                                    ? failedFuture(stale.get())
+                                    : completedFuture(new Membership(requests, request, group, lock)));
+                    Futures.then(joined, member -> {}, error -> lock.kept.abandon());
+                    return joined;
+                }));
     }
 
     private static Job.Work<Lock> enroll(Requests requests, ConsumerRequest request, ConsumerGroup group) {
@@ -62,29 +79,81 @@ final class Membership {
         return job.own(left.copy());
     }
 
+    /** Waits for the application, until the member leaves or becomes stale. */
+    <T> CompletableFuture<T> whileActive(CompletableFuture<T> wait) {
+        return requireNonNull(term).own(wait);
+    }
+
+    /** Reads the group's definition. Unless it is this member's, makes the member stale and fails. */
+    CompletableFuture<Boolean> verify(Job job) {
+        return new GroupStore(requests, request).staleness(job, group).thenApply(stale -> {
+            if (stale.isPresent()) {
+                withdraw();
+                throw stale.get();
+            }
+            return true;
+        });
+    }
+
+    /** Stops the readers, and releases all locks. */
+    private void withdraw() {
+        if (membership != null) {
+            track(release(membership));
+            membership = null;
+        }
+        assigned.clear();
+        requireNonNull(term).stop(KvException.cancelled());
+    }
+
+    private void track(CompletableFuture<Boolean> task) {
+        running.removeIf(CompletableFuture::isDone);
+        running.add(task);
+    }
+
     private CompletableFuture<Boolean> stay(Job job) {
-        Futures.whenEnded(
-                untilStopped(job, this::follow),
-                () -> Futures.whenEnded(
-                        CompletableFuture.allOf(release(membership), Futures.all(readers)), () -> left.complete(true)));
+        Futures.whenEnded(untilStopped(job, own -> own.nested(this::serve)), () -> {
+            withdraw();
+            Futures.whenEnded(Futures.all(running), () -> left.complete(true));
+        });
         return left;
     }
 
-    /** Updates the assignment until the membership expires, and then rejoins. */
-    private CompletableFuture<Lock> follow(Job job) {
-        return ClaimFeed.until(requests, group.membersKey(), event -> true, this::assign)
-                .run(job)
-                .thenCompose(expired -> enroll(requests, request, group).run(job))
+    /** Runs one term. That of a stale member fails at once, which reports the error to the application. */
+    private CompletableFuture<Boolean> serve(Job job) {
+        term = job;
+        CompletableFuture<Boolean> ready = membership == null ? verify(job) : completedFuture(true);
+        return ready.thenCompose(verified -> untilStopped(job, this::follow));
+    }
+
+    /** Rejoins if necessary, and updates the assignment until the membership expires. */
+    private CompletableFuture<Boolean> follow(Job job) {
+        CompletableFuture<Lock> enrolled = membership == null ? rejoin(job) : completedFuture(membership);
+        return enrolled.thenCompose(lock -> verify(job)
+                        .thenCompose(verified -> ClaimFeed.until(
+                                        requests,
+                                        group.membersKey(),
+                                        event -> true,
+                                        claims -> assign(job, lock, claims))
+                                .run(job)))
+                .thenApply(expired -> {
+                    membership = null;
+                    return true;
+                });
+    }
+
+    private CompletableFuture<Lock> rejoin(Job job) {
+        return verify(job)
+                .thenCompose(verified -> enroll(requests, request, group).run(job))
                 .thenApply(rejoined -> membership = rejoined);
     }
 
     /** Starts and stops readers for this member's contiguous share. Returns a value if its claim is gone. */
-    private Optional<Boolean> assign(List<Entry> claims) {
-        int index = Claim.read(claims).stream().map(Claim::token).toList().indexOf(membership.token());
+    private Optional<Boolean> assign(Job job, Lock own, List<Entry> claims) {
+        int index = Claim.read(claims).stream().map(Claim::token).toList().indexOf(own.token());
         for (int partition = 0; partition < group.partitions(); partition++) {
             boolean isOwn = partition * claims.size() / group.partitions() == index;
             if (isOwn && !assigned.containsKey(partition)) {
-                startReader(partition);
+                startReader(job, partition);
             } else if (!isOwn && assigned.containsKey(partition)) {
                 assigned.remove(partition).stop(KvException.cancelled());
             }
@@ -92,9 +161,8 @@ final class Membership {
         return index < 0 ? Optional.of(true) : Optional.empty();
     }
 
-    private void startReader(int partition) {
-        readers.removeIf(CompletableFuture::isDone);
-        readers.add(life.nested(job -> {
+    private void startReader(Job parent, int partition) {
+        track(parent.nested(job -> {
             assigned.put(partition, job);
             return untilStopped(job, own -> hold(own, partition));
         }));

@@ -2,6 +2,7 @@ package kv.client;
 
 import static java.util.Objects.requireNonNull;
 import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.CompletableFuture.failedFuture;
 
 import java.time.Duration;
 import java.util.ArrayList;
@@ -14,8 +15,8 @@ import java.util.concurrent.atomic.AtomicReference;
  * Delivers the changes of one locked partition of a consumer group. It ends when its job is stopped, its lock is lost,
  * or reading must restart from the stored position. Confined to the client's event loop.
  *
- * <p>Invariants: a delivery follows only after the previous one is acknowledged; unless the member leaves, the reader
- * does not end while the application holds a delivery.
+ * <p>Invariants: a delivery follows only after the previous one is acknowledged; unless the member leaves or is stale,
+ * the reader does not end while the application holds a delivery.
  */
 final class PartitionReader implements Job.Work<Boolean> {
     /** An idle partition stores its position this often, so that the position is not compacted. */
@@ -43,19 +44,19 @@ final class PartitionReader implements Job.Work<Boolean> {
     public CompletableFuture<Boolean> run(Job job) {
         Futures.whenEnded(lock.lost(), () -> requests.jobs().cancel(job));
         // Rewriting the position changes its version, which fences off the previous reader.
+        // Later writes depend on that version, and so on the definition.
+        Batch guards = new Batch().require(lock.guard()).require(member.group.isDefined());
         return load(job)
-                .thenCompose(found -> store(job, found, found.position(), new Batch().require(lock.guard())))
-                .thenCompose(fenced -> fenced.isPresent() ? read(job, fenced.get()) : completedFuture(true));
+                .thenCompose(found -> store(job, found, found.position(), guards))
+                .thenCompose(fenced -> fenced.isPresent() ? read(job, fenced.get()) : member.verify(job));
     }
 
     private CompletableFuture<Checkpoint> load(Job job) {
-        return requests.get(member.group.positionKey(partition)).run(job).thenApply(found -> {
-            if (found.isEmpty()) {
-                throw KvException.of(
-                        "NOT_FOUND", Outcome.NOT_APPLIED, "consumer \"" + member.group.name() + "\" was deleted");
-            }
-            return Checkpoint.of(found.get());
-        });
+        return requests.get(member.group.positionKey(partition))
+                .run(job)
+                .thenCompose(found -> found.isPresent()
+                        ? completedFuture(Checkpoint.of(found.get()))
+                        : member.verify(job).thenCompose(verified -> failedFuture(member.group.deleted())));
     }
 
     private CompletableFuture<Optional<Checkpoint>> store(Job job, Checkpoint stored, Position next, Batch guards) {
@@ -82,7 +83,8 @@ final class PartitionReader implements Job.Work<Boolean> {
         return job.repeat(() -> gathering.step(job, changes)).thenCompose(events -> {
             Position position = changes.unread.taken();
             if (!events.isEmpty()) {
-                return deliver(job, new Delivery(this, events, stored, position), position);
+                int attempt = member.redeliveries.attempt(partition, stored.position());
+                return deliver(job, new Delivery(this, events, stored, position, attempt));
             }
             return position.equals(stored.position())
                     ? completedFuture(Optional.of(stored))
@@ -90,18 +92,29 @@ final class PartitionReader implements Job.Work<Boolean> {
         });
     }
 
-    private CompletableFuture<Optional<Checkpoint>> deliver(Job job, Delivery delivery, Position after) {
+    private CompletableFuture<Optional<Checkpoint>> deliver(Job job, Delivery delivery) {
         return member.queue
                 .offer(job, completedFuture(delivery))
-                .thenCompose(taken -> member.life.own(delivery.settled))
-                .thenCompose(acknowledged -> {
-                    if (acknowledged.isPresent()) {
-                        return completedFuture(acknowledged);
-                    }
-                    // A transaction, or a write whose response was lost, may have acknowledged the closed delivery.
-                    return load(job)
-                            .thenApply(now -> now.position().equals(after) ? Optional.of(now) : Optional.empty());
-                });
+                .thenCompose(taken -> member.whileActive(delivery.settled))
+                .thenCompose(acknowledged ->
+                        acknowledged.isPresent() ? completedFuture(acknowledged) : closed(job, delivery));
+    }
+
+    /** Finds out whether a transaction, or a write whose response was lost, has acknowledged a closed delivery. */
+    private CompletableFuture<Optional<Checkpoint>> closed(Job job, Delivery delivery) {
+        if (!delivery.wasReceived()) {
+            return completedFuture(Optional.empty());
+        }
+        Position before = delivery.before.position();
+        member.redeliveries.released(partition, before);
+        return load(job).thenCompose(now -> {
+            if (now.position().equals(delivery.after)) {
+                return member.verify(job).thenApply(verified -> Optional.of(now));
+            }
+            return now.position().equals(before)
+                    ? job.sleep(Redeliveries.backoff(delivery.attempt()).toNanos())
+                    : completedFuture(Optional.empty());
+        });
     }
 
     /** Collects the events of the next delivery, or none when an idle checkpoint is due. */
