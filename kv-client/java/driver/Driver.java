@@ -44,6 +44,15 @@ import kv.client.WriteResult;
 
 /** The conformance test driver (kv-client/spec): executes JSON commands through the client's public API. */
 public final class Driver {
+    /** An invalid combination of arguments, which the client's types already rule out. */
+    private static final class Inexpressible extends RuntimeException {
+        private static final long serialVersionUID = 1;
+
+        Inexpressible(String message) {
+            super(message);
+        }
+    }
+
     private final Map<String, AsyncKvClient> clients = new ConcurrentHashMap<>();
     private final Map<String, Steered> transactions = new ConcurrentHashMap<>();
     private final Map<String, AsyncWatcher> watches = new ConcurrentHashMap<>();
@@ -78,6 +87,15 @@ public final class Driver {
     private static JsonObject told(Throwable error) {
         if (error.getCause() instanceof KvException known) {
             return Fields.answer("reason", known.reason(), "outcome", known.outcome(), "message", known.getMessage());
+        }
+        if (error.getCause() instanceof Inexpressible invalid) {
+            return Fields.answer(
+                    "reason",
+                    "INVALID_REQUEST",
+                    "outcome",
+                    Outcome.NOT_APPLIED,
+                    "message",
+                    requireNonNull(invalid.getMessage()));
         }
         return Fields.answer("reason", "DRIVER", "outcome", Outcome.UNKNOWN, "message", error);
     }
@@ -161,7 +179,7 @@ public final class Driver {
         Optional.ofNullable(deliveries.remove(request.text("consumer"))).ifPresent(Delivery::close);
         return named(consumers, request, "consumer").nextAsync().thenApply(next -> {
             next.ifPresent(delivery -> keep(deliveries, request, "consumer", delivery));
-            return Fields.answer("events", next.map(Delivery::events));
+            return Fields.answer("events", next.map(Delivery::events), "attempt", next.map(Delivery::attempt));
         });
     }
 
@@ -188,11 +206,36 @@ public final class Driver {
         return switch (request.text("op")) {
             case "get" -> transaction.get(request.bytes("key")).thenApply(entry -> Fields.answer("entry", entry));
             case "scan" -> transaction.scan(request.scan()).thenApply(entries -> Fields.answer("entries", entries));
-            case "put" -> done(() -> transaction.put(request.bytes("key"), request.bytes("value"), expiry(request)));
+            case "put" -> put(transaction, request);
+            case "add" ->
+                done(() -> transaction.add(
+                        request.bytes("key"), request.delta(), request.min(), request.max(), expiry(request)));
+            case "require" -> done(() -> transaction.require(required(request)));
             case "delete" -> done(() -> transaction.delete(request.bytes("key")));
             case "end" -> steered.end(request.flag("fail"));
             default -> throw new IllegalArgumentException("no op of a transaction: " + request.text("op"));
         };
+    }
+
+    private CompletableFuture<JsonObject> put(AsyncTransaction transaction, Fields request) {
+        Bytes key = request.bytes("key");
+        Bytes value = request.bytes("value");
+        if (!request.flag("keep_ttl")) {
+            return done(() -> transaction.put(key, value, expiry(request)));
+        }
+        if (request.has("ttl_ms") || request.has("lease")) {
+            throw new Inexpressible("keep_ttl: cannot be combined with a TTL or a lease");
+        }
+        return transaction.putKeepingTtl(key, value).thenApply(written -> Fields.answer());
+    }
+
+    private Condition required(Fields request) {
+        if (request.has("guard")) {
+            return named(locks, request, "guard").guard();
+        }
+        return request.has("lease")
+                ? named(leases, request, "lease").guard()
+                : request.object("condition").condition();
     }
 
     private CompletableFuture<JsonObject> inKeyspace(AsyncKeyspace kv, Fields request) {
@@ -214,6 +257,9 @@ public final class Driver {
                 kv.scan(request.scan())
                         .thenCompose(Page::toList)
                         .thenApply(entries -> Fields.answer("entries", entries));
+            case "scan_page" ->
+                kv.scanPage(request.scan(), request.maybe("cursor").orElse(null))
+                        .thenApply(page -> Fields.answer("entries", page.entries(), "cursor", page.cursor()));
             case "put" ->
                 kv.put(key, request.bytes("value"), expiry(request))
                         .thenApply(version -> Fields.answer("version", version));
@@ -230,7 +276,7 @@ public final class Driver {
                                 "version",
                                 gone.version()));
             case "increment" ->
-                kv.increment(key, Long.parseLong(request.text("delta")), expiry(request))
+                kv.increment(key, request.delta(), expiry(request))
                         .thenApply(counter -> Fields.answer("value", counter.value(), "version", counter.version()));
             case "compare_and_set" -> {
                 Condition condition = request.object("condition").condition();
@@ -324,9 +370,7 @@ public final class Driver {
                 .map(item -> new Fields(item.getAsJsonObject()))
                 .forEach(write -> {
                     if (write.has("delta")) {
-                        long min = write.maybe("min").map(Long::parseLong).orElse(Long.MIN_VALUE);
-                        long max = write.maybe("max").map(Long::parseLong).orElse(Long.MAX_VALUE);
-                        batch.add(write.bytes("key"), Long.parseLong(write.text("delta")), min, max, expiry(write));
+                        batch.add(write.bytes("key"), write.delta(), write.min(), write.max(), expiry(write));
                     } else if (write.has("value")) {
                         batch.put(write.bytes("key"), write.bytes("value"), expiry(write));
                     } else {

@@ -52,6 +52,18 @@ record Fields(JsonObject json) {
         return Long.parseUnsignedLong(text(name));
     }
 
+    long delta() {
+        return Long.parseLong(text("delta"));
+    }
+
+    long min() {
+        return maybe("min").map(Long::parseLong).orElse(Long.MIN_VALUE);
+    }
+
+    long max() {
+        return maybe("max").map(Long::parseLong).orElse(Long.MAX_VALUE);
+    }
+
     Optional<Duration> millis(String name) {
         return maybe(name).map(Long::parseLong).map(Duration::ofMillis);
     }
@@ -126,6 +138,7 @@ record Fields(JsonObject json) {
         scan = has("limit") ? scan.limit(number("limit")) : scan;
         scan = has("page_size") ? scan.pageSize(json.get("page_size").getAsInt()) : scan;
         scan = flag("reverse") ? scan.reverse() : scan;
+        scan = flag("user_keys_only") ? scan.userKeysOnly() : scan;
         return flag("keys_only") ? scan.keysOnly() : scan;
     }
 

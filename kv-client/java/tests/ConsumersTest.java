@@ -1,66 +1,19 @@
 package kv.client;
 
-import static java.util.Objects.requireNonNull;
+import static kv.client.Fake.assertRefused;
+import static kv.client.Fake.succeeds;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import java.io.IOException;
-import java.net.InetSocketAddress;
-import java.net.ServerSocket;
-import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
-import java.util.concurrent.CompletableFuture;
-import org.junit.jupiter.api.AfterAll;
-import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
-import org.junit.jupiter.api.TestInstance;
-import org.junit.jupiter.api.function.Executable;
-import org.junit.jupiter.api.io.TempDir;
 
 /** The parts of consumer groups and snapshots that the conformance driver does not reach, against a real node. */
-@TestInstance(TestInstance.Lifecycle.PER_CLASS)
-final class ConsumersTest {
-    /** Outgoing connections use 127.0.0.1, so they cannot take a port that was found free here. */
-    private static final String HOST = "127.0.83.3";
-
-    private Process node;
-    private KvClient kv;
-
-    @BeforeAll
-    void start(@TempDir Path directory) throws IOException, InterruptedException {
-        String address;
-        try (ServerSocket free = new ServerSocket()) {
-            free.bind(new InetSocketAddress(HOST, 0));
-            address = HOST + ":" + free.getLocalPort();
-        }
-        Path program = Path.of(requireNonNull(System.getenv("KV_SPEC"))).resolveSibling("kv-node");
-        node = new ProcessBuilder(
-                        program.toString(),
-                        "--bootstrap",
-                        "--data-dir=" + directory,
-                        "--listen=" + address,
-                        "--http-listen=127.0.83.4:0",
-                        "--memory-budget=512MiB")
-                .inheritIO()
-                .start();
-        kv = Fake.patient(address).build();
-        Fake.await(() -> succeeds(kv.async().get("a")));
-    }
-
-    @AfterAll
-    void stop() throws InterruptedException {
-        kv.close();
-        node.destroyForcibly().waitFor();
-    }
-
-    private static boolean succeeds(CompletableFuture<?> call) {
-        return call.handle((value, error) -> error == null).join();
-    }
-
+final class ConsumersTest extends LocalNode {
     private GroupConsumer join(String name) {
         return kv.consumer(ConsumerRequest.named(name)
                 .prefix(name)
@@ -75,10 +28,6 @@ final class ConsumersTest {
                 List.of(Bytes.of(key)),
                 delivery.events().stream().map(Event::key).toList());
         return delivery;
-    }
-
-    private static void assertRefused(Executable call) {
-        assertEquals("REFUSED", assertThrows(KvException.class, call).reason());
     }
 
     @Test
@@ -157,6 +106,72 @@ final class ConsumersTest {
             assertRefused(stale::acknowledge);
         }
         receive(first, "c1");
+    }
+
+    @Test
+    void aReleasedDeliveryReturnsAfterABackoffWithTheNextAttempt() {
+        GroupConsumer member = join("e");
+        List.of("e{x}1", "e{x}2").forEach(key -> kv.put(key, ""));
+        receive(member, "e{x}1").takeBack();
+        Delivery delivery = receive(member, "e{x}1");
+        for (int attempt = 1; attempt <= 3; attempt++) {
+            assertEquals(attempt, delivery.attempt());
+            Deadline earliest = Deadline.after(Redeliveries.backoff(attempt));
+            delivery.close();
+            delivery = receive(member, "e{x}1");
+            assertTrue(earliest.isOver());
+        }
+        delivery.acknowledge();
+        assertEquals(1, receive(member, "e{x}2").attempt());
+    }
+
+    /** Deletes the rows of a group, as an operator can while its members are suspended. */
+    private void deleteRows(String name) {
+        Batch rows = new Batch();
+        kv.scan(Scan.prefix(ConsumerGroup.key(name))).forEach(entry -> rows.delete(entry.key()));
+        kv.batch(rows);
+    }
+
+    private static void awaitError(GroupConsumer member, String reason) throws InterruptedException {
+        Fake.await(() -> assertThrows(KvException.class, member::next).reason().equals(reason));
+    }
+
+    @Test
+    void aMemberOfADeletedGroupWaitsForItsOwnDefinition() throws InterruptedException {
+        GroupConsumer old = join("f");
+        kv.put("f1", "");
+        Delivery held = receive(old, "f1");
+        deleteRows("f");
+        awaitError(old, "NOT_FOUND");
+
+        kv.consumer(ConsumerRequest.named("f").prefix("invoice").partitions(1)).leave();
+        List<Entry> created = kv.scan(Scan.prefix("consumer:{f}:part:")).toList();
+        kv.put("f2", "");
+        awaitError(old, "REFUSED");
+        assertRefused(held::acknowledge);
+        assertEquals(created, kv.scan(Scan.prefix("consumer:{f}:part:")).toList());
+        assertTrue(kv.deleteConsumer("f"));
+
+        join("f").leave();
+        kv.put("f3", "");
+        Fake.await(() ->
+                succeeds(old.nextAsync().thenAccept(next -> next.orElseThrow().close())));
+        receive(old, "f3");
+    }
+
+    @Test
+    void aMemberWhoseClaimSurvivesARedefinitionTakesNoPartition() throws InterruptedException {
+        GroupConsumer old = join("g");
+        kv.put("g1", "");
+        Delivery held = receive(old, "g1");
+        kv.put("consumer:{g}", "1 invoice");
+        Optional<Entry> position = kv.get("consumer:{g}:part:0");
+        held.close();
+        assertRefused(old::next);
+        assertEquals(position, kv.get("consumer:{g}:part:0"));
+        Fake.await(() ->
+                kv.count(Scan.prefix("consumer:{g}:members:")) + kv.count(Scan.prefix("consumer:{g}:reader:0:")) == 0);
+        old.leave();
     }
 
     @Test

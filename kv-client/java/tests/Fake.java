@@ -2,6 +2,7 @@ package kv.client;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.Objects.requireNonNull;
+import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
@@ -17,6 +18,7 @@ import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.function.BooleanSupplier;
+import org.junit.jupiter.api.function.Executable;
 
 /** The fake cluster of kv-client/spec, as a process, and what tests wait with. */
 final class Fake implements AutoCloseable {
@@ -75,6 +77,18 @@ final class Fake implements AutoCloseable {
 
     static Throwable failure(CompletableFuture<?> future) {
         return Futures.unwrap(assertThrows(CompletionException.class, future::join));
+    }
+
+    static boolean succeeds(CompletableFuture<?> call) {
+        return call.handle((value, error) -> error == null).join();
+    }
+
+    static void assertRefused(Executable call) {
+        assertEquals("REFUSED", assertThrows(KvException.class, call).reason());
+    }
+
+    static List<String> keys(List<Entry> entries) {
+        return entries.stream().map(entry -> entry.key().text()).toList();
     }
 
     static void await(BooleanSupplier condition) throws InterruptedException {

@@ -3,9 +3,11 @@ package kv.client;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
+import java.util.List;
 import kv.v1.Kv;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.function.Executable;
 
 /** Range calls against failing and older nodes. */
 final class RangesTest {
@@ -54,9 +56,17 @@ final class RangesTest {
     }
 
     @Test
-    void aTransactionRefusesAReverseScan() {
-        assertThrows(
-                KvException.InvalidRequest.class,
-                () -> kv.transaction(tx -> tx.scan(Scan.all().reverse())));
+    void everyResponseMustConfirmThatItOmitsInternalRows() {
+        var confirmed = Kv.ScanResponse.newBuilder().setUserKeysOnly(true).setCursor(Bytes.of("c").wire);
+        Scan scan = Scan.all().userKeysOnly();
+        for (Executable call : List.<Executable>of(
+                () -> kv.count(scan),
+                () -> kv.scanPage(scan),
+                () -> kv.scan(scan).toList())) {
+            node.reply(Kv.PipelineReply.newBuilder().setScan(confirmed));
+            node.reply(Kv.PipelineReply.newBuilder().setScan(Kv.ScanResponse.getDefaultInstance()));
+            Fake.assertRefused(call);
+        }
+        assertEquals(6, node.calls.size());
     }
 }

@@ -3,15 +3,18 @@ package kv.client;
 import static java.util.Objects.requireNonNull;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
 import com.google.gson.JsonParser;
 import com.google.protobuf.ByteString;
 import java.io.IOException;
+import java.math.BigInteger;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.time.OffsetDateTime;
 import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.List;
@@ -215,6 +218,63 @@ final class VectorsTest {
         }
     }
 
+    private static Object part(JsonObject part) {
+        if (part.has("integer")) {
+            return new BigInteger(text(part, "integer"));
+        }
+        return part.has("time") ? OffsetDateTime.parse(text(part, "time")) : text(part, "string");
+    }
+
+    private static List<String> strings(JsonObject of, String field) {
+        return of.getAsJsonArray(field).asList().stream()
+                .map(JsonElement::getAsString)
+                .toList();
+    }
+
+    @Test
+    void orderedKeysAreBuiltAndSplitAlike() throws IOException {
+        for (JsonObject one : cases("ordered_keys")) {
+            if (one.has("parts")) {
+                Object[] parts = objects(one.get("parts")).stream()
+                        .map(VectorsTest::part)
+                        .toArray();
+                if (one.get("key").isJsonNull()) {
+                    assertThrows(KvException.InvalidRequest.class, () -> OrderedKey.of(parts), one::toString);
+                } else {
+                    assertEquals(text(one, "key"), OrderedKey.of(parts));
+                    assertEquals(text(one, "key") + "/", OrderedKey.prefix(parts));
+                    assertEquals(strings(one, "split"), OrderedKey.split(text(one, "key")));
+                }
+            } else if (one.get("split").isJsonNull()) {
+                assertThrows(
+                        KvException.InvalidRequest.class, () -> OrderedKey.split(bytes(one, "bytes")), one::toString);
+            } else {
+                assertEquals(strings(one, "split"), OrderedKey.split(bytes(one, "bytes")));
+            }
+        }
+    }
+
+    @Test
+    void cursorsAreTheSameText() throws IOException {
+        for (JsonObject one : cases("cursors")) {
+            if (one.get("bytes").isJsonNull()) {
+                assertThrows(KvException.InvalidRequest.class, () -> Cursors.decode(text(one, "text")), one::toString);
+            } else {
+                assertEquals(bytes(one, "bytes").wire, Cursors.decode(text(one, "text")));
+                assertEquals(text(one, "text"), Cursors.encode(bytes(one, "bytes").wire));
+            }
+        }
+    }
+
+    @Test
+    void redeliveriesWaitEquallyLong() throws IOException {
+        for (JsonObject one : cases("redelivery")) {
+            assertEquals(
+                    number(one, "delay_ms"),
+                    Redeliveries.backoff(one.get("attempt").getAsInt()).toMillis());
+        }
+    }
+
     @Test
     void theSameClaimsHoldALock() throws IOException {
         for (JsonObject one : cases("locks")) {
@@ -222,9 +282,7 @@ final class VectorsTest {
                     .map(claim -> new Entry(Bytes.EMPTY, Bytes.of(text(claim, "value")), number(claim, "token")))
                     .toList();
             assertEquals(
-                    one.getAsJsonArray("holders").asList().stream()
-                            .map(JsonElement::getAsString)
-                            .toList(),
+                    strings(one, "holders"),
                     Claim.read(claims).stream()
                             .filter(Claim::holds)
                             .map(claim -> Long.toUnsignedString(claim.token()))

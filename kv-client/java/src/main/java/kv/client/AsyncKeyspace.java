@@ -283,12 +283,22 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
 
     /** Counts the keys of a scan without transferring them. Read at a snapshot for a consistent count. */
     public CompletableFuture<Long> count(Scan scan) {
-        return requests.jobs().start(Page.count(requests, scan));
+        return requests.jobs().start(RoutedScans.count(requests, scan));
     }
 
     /** Reads the first page of a scan. {@link Page#next} reads the following pages. */
     public CompletableFuture<Page> scan(Scan scan) {
         return requests.jobs().start(Page.first(requests, scan));
+    }
+
+    /** See {@link Keyspace#scanPage(Scan)}. */
+    public CompletableFuture<ScanPage> scanPage(Scan scan) {
+        return scanPage(scan, null);
+    }
+
+    /** See {@link Keyspace#scanPage(Scan, String)}. */
+    public CompletableFuture<ScanPage> scanPage(Scan scan, @Nullable String cursor) {
+        return requests.jobs().start(RoutedScans.page(requests, scan, cursor));
     }
 
     /** See {@link Keyspace#transaction}. The function runs on the client's executor and is abandoned on timeout. */

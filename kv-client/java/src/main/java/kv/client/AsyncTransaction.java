@@ -14,7 +14,7 @@ import java.util.function.Function;
 import org.jspecify.annotations.Nullable;
 
 /** An asynchronous {@link Transaction}. The function's stage must not complete before all its reads have. */
-public final class AsyncTransaction implements Puts<AsyncTransaction> {
+public final class AsyncTransaction implements Puts<AsyncTransaction>, Adds<AsyncTransaction> {
     final Run run;
 
     /** Captured from the transaction's caller, because the function runs on another thread. */
@@ -46,6 +46,34 @@ public final class AsyncTransaction implements Puts<AsyncTransaction> {
     @Override
     public AsyncTransaction put(Bytes key, Bytes value, Expiry expiry) {
         run.write(key, Optional.of(requireNonNull(value, "value")), expiry);
+        return this;
+    }
+
+    /**
+     * See {@link Transaction#putKeepingTtl(Bytes, Bytes)}. The future must complete before the function's stage does,
+     * or the transaction fails.
+     */
+    public CompletableFuture<AsyncTransaction> putKeepingTtl(Bytes key, Bytes value) {
+        return start(run.putKeepingTtl(key, value).map(written -> this));
+    }
+
+    public CompletableFuture<AsyncTransaction> putKeepingTtl(String key, Bytes value) {
+        return putKeepingTtl(Bytes.of(key), value);
+    }
+
+    public CompletableFuture<AsyncTransaction> putKeepingTtl(String key, String value) {
+        return putKeepingTtl(key, Bytes.of(value));
+    }
+
+    @Override
+    public AsyncTransaction add(Bytes key, long delta, long min, long max, Expiry expiry) {
+        run.add(key, delta, min, max, expiry);
+        return this;
+    }
+
+    /** See {@link Transaction#require}. */
+    public AsyncTransaction require(Condition condition) {
+        run.require(condition);
         return this;
     }
 
@@ -92,7 +120,6 @@ public final class AsyncTransaction implements Puts<AsyncTransaction> {
                         run.commit(own).thenApply(version -> version.map(at -> new Committed<>(value, at)))),
                 error -> goOn.accept(own -> run.tells(own, error)
                         .thenCompose(tells -> tells ? failedFuture(error) : completedFuture(Optional.empty()))));
-        return job.own(rest, run.requests.deadline(), () -> run.late("its function took too long"))
-                .thenCompose(work -> work.run(job));
+        return job.own(rest, run.requests.deadline(), run::late).thenCompose(work -> work.run(job));
     }
 }

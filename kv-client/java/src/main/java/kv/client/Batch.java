@@ -82,10 +82,14 @@ public final class Batch implements Puts<Batch> {
         return this;
     }
 
+    /** Appends the conditions and writes of another batch. */
+    Batch append(Batch other) {
+        wire.mergeFrom(other.build());
+        return this;
+    }
+
     Batch copy() {
-        Batch copy = new Batch();
-        copy.wire.mergeFrom(build());
-        return copy;
+        return new Batch().append(this);
     }
 
     Kv.BatchWriteRequest build() {

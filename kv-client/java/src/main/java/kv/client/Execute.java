@@ -89,17 +89,24 @@ final class Execute {
 
     /** Fetches routes if there are none, or a hole where the shard should be. */
     private CompletableFuture<Routes.Route> find(Deadline deadline) {
-        Routes.Route known = scope.known == null ? null : operation.locate(scope.known);
+        Routes.Route known = scope.known == null ? null : locate(scope.known);
         if (known != null) {
             return completedFuture(known);
         }
         return scope.refresh(job, deadline).thenApply(routes -> {
-            Routes.Route route = operation.locate(routes);
+            Routes.Route route = locate(routes);
             if (route == null) {
                 throw Refusal.foreseen("NOT_READY", "keyspace \"" + scope.name + "\" has no shard for the key yet");
             }
             return route;
         });
+    }
+
+    private Routes.@Nullable Route locate(Routes routes) {
+        if (operation.isOutdatedBy(routes)) {
+            throw KvException.refused("keyspace \"" + scope.name + "\" was deleted and created again, or recovered");
+        }
+        return operation.locate(routes);
     }
 
     private CompletableFuture<Answer> send(Routes.Route route, Deadline deadline) {
@@ -151,6 +158,9 @@ final class Execute {
     private Kv.RequestHeader.Builder header(String cluster, Routes.Route route, Choice choice, Deadline deadline) {
         var header = Core.header(cluster, deadline).setKeyspace(scope.wireName);
         listeners.trace().ifPresent(header::setTrace);
+        if (operation.bound() != null) {
+            operation.bound().wire().ifPresent(header::setKeyspaceIdentity);
+        }
         if (namesShard()) {
             header.setShardId(route.shard).setEpoch(route.epoch);
         }
@@ -250,7 +260,10 @@ final class Execute {
                 boolean goesElsewhere =
                         decision.step() == Retry.Step.ELSEWHERE || decision.step() == Retry.Step.REFRESH;
                 chooser.next(goesElsewhere && choice != null ? choice.node() : null);
-                again(miss, Math.min(decision.drawPause(), remaining), decision.step() == Retry.Step.REFRESH);
+                // A node that knows another keyspace under the name answers NOT_READY.
+                boolean refreshes =
+                        decision.step() == Retry.Step.REFRESH || (operation.bound() != null && miss.is("NOT_READY"));
+                again(miss, Math.min(decision.drawPause(), remaining), refreshes);
             }
         }
     }

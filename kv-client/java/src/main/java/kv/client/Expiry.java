@@ -38,6 +38,23 @@ public final class Expiry {
                 Kv.Expiry.newBuilder().setLeaseMs(Durations.millis("ttl", ttl)).build());
     }
 
+    /** Returns the expiry with which a rewritten key ends when the stored one would. */
+    static Expiry of(Kv.KeyValue stored) {
+        if (stored.hasLeaseOwner()) {
+            throw KvException.invalid(
+                    "keep_ttl", "key " + new Bytes(stored.getKey()) + " is a lease or a lock's claim");
+        }
+        if (stored.getLeaseId() != 0) {
+            return withLease(stored.getLeaseId());
+        }
+        if (stored.getExpiresMs() != 0) {
+            return new Expiry(
+                    Kv.Expiry.newBuilder().setAtMs(stored.getExpiresMs()).build());
+        }
+        // Below feature level 10, nodes report only the remaining time.
+        return stored.hasTtlMs() ? after(Duration.ofMillis(Math.max(stored.getTtlMs(), 1))) : NEVER;
+    }
+
     void into(Consumer<Kv.Expiry> field) {
         if (wire != null) {
             field.accept(wire);

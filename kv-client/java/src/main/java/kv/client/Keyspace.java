@@ -284,7 +284,7 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
 
     /** Counts the keys of a scan without transferring them. Read at a snapshot for a consistent count. */
     public long count(Scan scan) {
-        return requests.jobs().await(Page.count(requests, scan));
+        return requests.jobs().await(RoutedScans.count(requests, scan));
     }
 
     /**
@@ -315,6 +315,19 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
             }
         };
         return StreamSupport.stream(Spliterators.spliteratorUnknownSize(entries, Spliterator.ORDERED), false);
+    }
+
+    /** Reads the first page of a list. The scan's limit is the size of the page: 1 to 10,000, and 100 by default. */
+    public ScanPage scanPage(Scan scan) {
+        return scanPage(scan, null);
+    }
+
+    /**
+     * Reads the page after a cursor, or the first page if the cursor is null or empty. Only the limit may differ from
+     * the scan that returned the cursor; otherwise the call fails with the reason {@code CURSOR_MISMATCH}.
+     */
+    public ScanPage scanPage(Scan scan, @Nullable String cursor) {
+        return requests.jobs().await(RoutedScans.page(requests, scan, cursor));
     }
 
     /**

@@ -160,7 +160,7 @@ public sealed class KvException extends RuntimeException {
         }
     }
 
-    /** The sum of an add would have been outside its bounds, so the batch wrote nothing. */
+    /** The sum of an add would have been outside its bounds, so the batch or transaction wrote nothing. */
     public static final class OutOfBounds extends KvException {
         private static final long serialVersionUID = 1;
 
@@ -176,7 +176,7 @@ public sealed class KvException extends RuntimeException {
             return new Bytes(violation.getKey());
         }
 
-        /** Returns the add's index among the writes of the batch. */
+        /** Returns the add's index among the writes of the batch, or among the adds of the transaction. */
         public int operation() {
             return violation.getOperation();
         }
@@ -184,6 +184,13 @@ public sealed class KvException extends RuntimeException {
         /** Returns the counter's value before this add. */
         public long current() {
             return violation.getCurrent();
+        }
+
+        /** Returns this error with an index that omits the batch's first writes. */
+        OutOfBounds skipping(int writes) {
+            return new OutOfBounds(
+                    getMessage(),
+                    violation.toBuilder().setOperation(operation() - writes).build());
         }
 
         /** The node's refusal covers all attempts, so the outcome stays. */

@@ -9,6 +9,7 @@ import org.jspecify.annotations.Nullable;
  * A request to execute: its target keys, its kind and its deadline.
  *
  * @param keys not empty
+ * @param bound the only keyspace that may serve the request; without one, the request follows the name
  * @param message builds the message of one attempt around its header
  */
 record Operation(
@@ -16,6 +17,7 @@ record Operation(
         List<Bytes> keys,
         Kind kind,
         Deadline deadline,
+        @Nullable KeyspaceIdentity bound,
         Function<Kv.RequestHeader.Builder, Kv.PipelineCall.Builder> message) {
     enum Target {
         /** Users' keys that must lie in one shard. */
@@ -46,6 +48,14 @@ record Operation(
     boolean onlyChecks() {
         Kv.PipelineCall.Builder call = message.apply(Kv.RequestHeader.newBuilder());
         return call.hasBatchWrite() && call.getBatchWrite().getOperationsCount() == 0;
+    }
+
+    /** Whether the routes are of a later keyspace than the one for which this request was planned. */
+    boolean isOutdatedBy(Routes routes) {
+        // Keyspace ids only grow, so no later routes will cover a position that precedes the keyspace.
+        return (bound != null && bound.isReplacedBy(routes.identity))
+                || (target == Target.POSITION
+                        && keys.getFirst().isBefore(routes.keys.whole().start()));
     }
 
     /** The shard to ask; null in a hole of the routes. */

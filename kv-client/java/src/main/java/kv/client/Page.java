@@ -2,6 +2,7 @@ package kv.client;
 
 import static java.util.Objects.requireNonNull;
 import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.CompletableFuture.failedFuture;
 
 import com.google.protobuf.ByteString;
 import java.util.ArrayList;
@@ -9,14 +10,16 @@ import java.util.List;
 import java.util.NoSuchElementException;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Consumer;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
-/** One page of a scan. A short or empty page does not mean that the scan is complete. */
+/** One page of a scan. A short or empty page does not mean that the scan is complete. See also {@link ScanPage}. */
 public final class Page {
+    /** The entries with their expiry. */
+    final List<Kv.KeyValue> rows;
+
     private final Requests requests;
     private final Scan scan;
     private final List<Entry> entries;
@@ -32,10 +35,11 @@ public final class Page {
      */
     private record Place(KeyRange rest, ByteString cursor, long left) {}
 
-    private Page(Requests requests, Scan scan, List<Entry> entries, @Nullable Place next) {
+    private Page(Requests requests, Scan scan, List<Kv.KeyValue> rows, @Nullable Place next) {
         this.requests = requests;
         this.scan = scan;
-        this.entries = entries;
+        this.rows = rows;
+        this.entries = rows.stream().map(Entry::of).toList();
         this.next = next;
     }
 
@@ -91,10 +95,24 @@ public final class Page {
         if (scan.limit == 0 || keys.isEmpty()) {
             return job -> completedFuture(new Page(requests, scan, List.of(), null));
         }
-        return job -> requests.scope().await(job, deadline).thenCompose(routes -> {
-            KeyRange encoded = routes.keys.range(keys).orElse(routes.keys.whole());
-            return read(requests, scan, new Place(encoded, ByteString.EMPTY, scan.limit), deadline)
-                    .run(job);
+        return job -> requests.scope()
+                .await(job, deadline)
+                .thenCompose(routes -> start(job, requests, scan, routes, deadline));
+    }
+
+    /** Plans the scan by these routes, and again if its first request shows that they are of a deleted keyspace. */
+    private static CompletableFuture<Page> start(
+            Job job, Requests requests, Scan scan, Routes routes, Deadline deadline) {
+        KeyRange encoded = routes.keys.range(scan.keys()).orElse(routes.keys.whole());
+        Job.Work<Page> first = read(requests, scan, new Place(encoded, ByteString.EMPTY, scan.limit), deadline);
+        return Futures.recover(first.run(job), KvException.class, error -> {
+            Routes current = requireNonNull(requests.scope().known);
+            boolean isRecreated = Integer.compareUnsigned(routes.keys.keyspace(), current.keys.keyspace()) < 0;
+            // A snapshot's timestamp would show the new keyspace as empty.
+            boolean isSnapshot = requests.read().wire.getConsistency() == Kv.Consistency.CONSISTENCY_SNAPSHOT;
+            return isRecreated && !isSnapshot && error.reason().equals("REFUSED")
+                    ? start(job, requests, scan, current, deadline)
+                    : failedFuture(error);
         });
     }
 
@@ -104,54 +122,16 @@ public final class Page {
         return job -> first.run(job).thenCompose(page -> page.rest(job));
     }
 
-    /** Adds up the counts of a scan's pages, up to its limit. */
-    static Job.Work<Long> count(Requests requests, Scan scan) {
-        if (scan.keys().isEmpty()) {
-            return job -> completedFuture(0L);
-        }
-        var request = scan.wire.toBuilder()
-                .setRead(requests.read().wire)
-                .clearReverse()
-                .setKeysOnly(true)
-                .setCountOnly(true);
-        AtomicLong count = new AtomicLong();
-        return job ->
-                job.repeat(() -> readAllShards(requests, scan, request).run(job).thenApply(page -> {
-                    // An older node returns the entries instead of their count.
-                    long found = page.getCount() + scan.entriesOf(page).count();
-                    long total = Math.min(count.addAndGet(found), scan.limit);
-                    request.setCursor(page.getCursor());
-                    return page.getCursor().isEmpty() || total == scan.limit ? Optional.of(total) : Optional.empty();
-                }));
-    }
-
-    /** Reads one page, and leaves it to the node to go from shard to shard. */
-    private static Job.Work<Kv.ScanResponse> readAllShards(
-            Requests requests, Scan scan, Kv.ScanRequest.Builder request) {
-        return requests.execute(
-                        Operation.Target.ALL_SHARDS,
-                        List.of(scan.keys().start()),
-                        requests.read().kind(),
-                        header -> Requests.call().setScan(request.setHeader(header)))
-                .map(answer -> answer.reply().getScan());
-    }
-
-    private static Page reversed(Requests requests, Scan scan, Place place, Kv.ScanResponse response) {
-        if (!response.getReverse()) {
-            throw KvException.unsupported("reverse scans");
-        }
-        List<Entry> entries = scan.entriesOf(response).limit(place.left).toList();
-        return new Page(requests, scan, entries, after(place, response.getCursor(), Bytes.EMPTY, entries.size()));
-    }
-
     private static Job.Work<Page> read(Requests requests, Scan scan, Place place, Deadline deadline) {
         var request = scan.wire.toBuilder()
                 .setRead(requests.read().wire)
                 .setCursor(place.cursor)
                 .setPageSize((int) Math.min(scan.wire.getPageSize(), place.left));
         if (request.getReverse()) {
-            return readAllShards(requests.until(deadline), scan, request)
-                    .map(response -> reversed(requests, scan, place, response));
+            return RoutedScans.read(requests.until(deadline), scan, request).map(response -> {
+                List<Kv.KeyValue> rows = scan.rowsOf(response).limit(place.left).toList();
+                return new Page(requests, scan, rows, after(place, response.getCursor(), Bytes.EMPTY, rows.size()));
+            });
         }
         request.setRouteKey(place.rest.start().wire);
         return requests.until(deadline)
@@ -164,15 +144,16 @@ public final class Page {
                     Kv.ScanResponse response = answer.reply().getScan();
                     Keys keys = requireNonNull(requests.scope().known).keys;
                     // A shard that was merged meanwhile tells again what was read of its other part.
-                    List<Entry> entries = scan.entriesOf(response)
-                            .dropWhile(entry -> keys.encode(entry.key()).isBefore(place.rest.start()))
+                    List<Kv.KeyValue> rows = scan.rowsOf(response)
+                            .dropWhile(
+                                    row -> keys.encode(new Bytes(row.getKey())).isBefore(place.rest.start()))
                             .limit(place.left)
                             .toList();
                     // Older nodes do not state the covered range.
                     Bytes end = response.hasCovered()
                             ? new Bytes(response.getCovered().getEnd())
                             : answer.route().range.end();
-                    return new Page(requests, scan, entries, after(place, response.getCursor(), end, entries.size()));
+                    return new Page(requests, scan, rows, after(place, response.getCursor(), end, rows.size()));
                 });
     }
 

@@ -20,17 +20,19 @@ import org.jspecify.annotations.Nullable;
  *
  * @param until in a transaction, the deadline that all requests share
  * @param reserve in a retried transaction, the id for which the keys that it reads are reserved
+ * @param bound in a transaction that reads a snapshot, the keyspace of that snapshot
  */
 record Requests(
         RouteCache scope,
         Duration timeout,
         ReadMode read,
         @Nullable Deadline until,
-        long reserve) {
+        long reserve,
+        @Nullable KeyspaceIdentity bound) {
     private static final long SNAPSHOT_MS_MAX = 3_600_000;
 
     Requests(RouteCache scope, Duration timeout) {
-        this(scope, timeout, ReadMode.LINEARIZABLE, null, 0);
+        this(scope, timeout, ReadMode.LINEARIZABLE, null, 0, null);
     }
 
     Jobs jobs() {
@@ -38,23 +40,27 @@ record Requests(
     }
 
     Requests in(String keyspace) {
-        return new Requests(scope.core.scope(keyspace), timeout, read, until, reserve);
+        return new Requests(scope.core.scope(keyspace), timeout, read, until, reserve, bound);
     }
 
     Requests withTimeout(Duration other) {
-        return new Requests(scope, Durations.positive("timeout", other), read, until, reserve);
+        return new Requests(scope, Durations.positive("timeout", other), read, until, reserve, bound);
     }
 
     Requests withReads(ReadMode other) {
-        return new Requests(scope, timeout, requireNonNull(other, "read mode"), until, reserve);
+        return new Requests(scope, timeout, requireNonNull(other, "read mode"), until, reserve, bound);
     }
 
     Requests until(Deadline deadline) {
-        return new Requests(scope, timeout, read, deadline, reserve);
+        return new Requests(scope, timeout, read, deadline, reserve, bound);
     }
 
     Requests reserving(long number) {
-        return new Requests(scope, timeout, read, until, number);
+        return new Requests(scope, timeout, read, until, number, bound);
+    }
+
+    Requests boundTo(@Nullable KeyspaceIdentity keyspace) {
+        return new Requests(scope, timeout, read, until, reserve, keyspace);
     }
 
     Deadline deadline() {
@@ -66,8 +72,8 @@ record Requests(
             List<Bytes> keys,
             Operation.Kind kind,
             Function<Kv.RequestHeader.Builder, Kv.PipelineCall.Builder> message) {
-        var operation =
-                new Operation(target, keys, kind, deadline(), header -> message.apply(header.setReserve(reserve)));
+        var operation = new Operation(
+                target, keys, kind, deadline(), bound, header -> message.apply(header.setReserve(reserve)));
         return job -> Execute.run(scope, job, operation);
     }
 
@@ -81,7 +87,8 @@ record Requests(
         return Kv.PipelineCall.newBuilder();
     }
 
-    private Job.Work<Kv.GetResponse> read(Bytes key) {
+    /** Reads a key with its expiry. */
+    Job.Work<Optional<Kv.KeyValue>> row(Bytes key) {
         return onKey(
                         key,
                         read.kind(),
@@ -89,20 +96,17 @@ record Requests(
                                 .setHeader(header)
                                 .setKey(key.wire)
                                 .setRead(read.wire)))
-                .map(Kv.PipelineReply::getGet);
+                .map(Kv.PipelineReply::getGet)
+                .map(found -> found.hasEntry() ? Optional.of(found.getEntry()) : Optional.empty());
     }
 
     Job.Work<Optional<Entry>> get(Bytes key) {
-        return read(key).map(found -> Entry.of(found.hasEntry(), found.getEntry()));
+        return row(key).map(found -> found.map(Entry::of));
     }
 
     Job.Work<TimeToLive> timeToLive(Bytes key) {
-        return read(key)
-                .map(found -> new TimeToLive(
-                        found.hasEntry(),
-                        Optional.of(found.getEntry())
-                                .filter(Kv.KeyValue::hasTtlMs)
-                                .map(entry -> Duration.ofMillis(entry.getTtlMs()))));
+        return row(key).map(found -> new TimeToLive(
+                found.isPresent(), found.filter(Kv.KeyValue::hasTtlMs).map(row -> Duration.ofMillis(row.getTtlMs()))));
     }
 
     Job.Work<Long> put(Bytes key, Bytes value, Expiry expiry) {

@@ -39,12 +39,14 @@ final class Routes {
     }
 
     final Keys keys;
+    final KeyspaceIdentity identity;
     private final NavigableMap<Bytes, Route> byStart = new TreeMap<>();
     private final Map<Long, Route> byShard = new HashMap<>();
 
     /** From an answer. Lanes go on, and so do the routes before where the answering node's catalog is the older one. */
     Routes(Kv.ListRoutesResponse answer, @Nullable Routes before) {
         keys = new Keys(answer.getKeyspaceId(), answer.getHashed());
+        identity = KeyspaceIdentity.of(answer);
         Map<Long, Route> known = before == null ? Map.of() : before.byShard;
         for (Kv.ShardRoute told : answer.getShardsList()) {
             Route own = known.get(told.getShardId());

@@ -4,9 +4,7 @@ import static java.util.Objects.requireNonNull;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 import static java.util.concurrent.CompletableFuture.failedFuture;
 
-import com.google.protobuf.ByteString;
 import java.time.Duration;
-import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
@@ -16,6 +14,8 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicInteger;
+import kv.v1.Kv;
 
 /**
  * One attempt of a serializable transaction with optimistic concurrency control.
@@ -35,13 +35,13 @@ final class Run {
     /** Most keys that are held for a transaction that runs again. One with more takes its chances. */
     private static final int HELD_MAX = 32;
 
-    /** Of one scan: as many conditions as a request may hold, less some for other keys. */
-    private static final int SCANNED_MAX = 4000;
-
     final Requests requests;
     private final int number;
     private final Footprint footprint = new Footprint();
     private final AtomicBoolean isOver = new AtomicBoolean();
+
+    /** The puts that still wait for the read of their key's expiry. */
+    private final AtomicInteger pendingPuts = new AtomicInteger();
 
     private Run(Requests requests, int number) {
         this.requests = requests;
@@ -64,7 +64,7 @@ final class Run {
             Optional<Entry> known = footprint.get(key);
             return job -> completedFuture(known);
         }
-        return requests.get(key).map(found -> footprint.read(key, found));
+        return explained(number - 1, requests.row(key).map(found -> footprint.read(key, found)));
     }
 
     void write(Bytes key, Optional<Bytes> value, Expiry expiry) {
@@ -72,76 +72,83 @@ final class Run {
         footprint.write(key, value, expiry);
     }
 
-    /** With a limit the transaction goes only by the keys up to the last one. */
-    Job.Work<List<Entry>> scan(Scan scan) {
-        check();
-        KeyRange range = scan.keys();
-        if (scan.wire.getKeysOnly()) {
-            throw KvException.invalid("keys_only", "a transaction reads keys with their values");
-        }
-        if (!scan.wire.getPattern().isEmpty()) {
-            throw KvException.invalid("pattern", "a transaction reads all keys of a range; filter its result instead");
-        }
-        if (scan.wire.getReverse()) {
-            throw KvException.invalid("reverse", "a transaction scans in ascending order; use a snapshot instead");
-        }
-        if (range.isEmpty()) {
-            throw KvException.invalid("end", "must come after start");
-        }
-        if (scan.limit == 0) {
-            return job -> completedFuture(List.of());
-        }
-        // Some of what is found may be deleted by the transaction itself.
-        long wanted = Math.min(scan.limit, Integer.MAX_VALUE) + footprint.deletedWithin(range);
-        List<Page> pages = new ArrayList<>();
-        return job -> requests.scope()
-                .await(job, requests.deadline())
-                .thenCompose(routes -> {
-                    if (routes.keys.range(range).isEmpty()) {
-                        throw KvException.invalid(
-                                "prefix",
-                                "in a hash keyspace, a transaction can scan only one hash tag, such as the prefix"
-                                        + " {user1}:; otherwise use a snapshot or a range keyspace");
-                    }
-                    return Page.first(requests, scan.limit(Math.min(wanted, SCANNED_MAX + 1)))
-                            .run(job);
-                })
-                .thenCompose(first -> first.visit(job, pages::add))
-                .thenApply(last ->
-                        take(range, pages, wanted).stream().limit(scan.limit).toList());
+    Job.Work<Boolean> putKeepingTtl(Bytes key, Bytes value) {
+        requireNonNull(value, "value");
+        Job.Work<Boolean> put = get(key).map(found -> {
+            footprint.rewrite(key, value);
+            return true;
+        });
+        pendingPuts.incrementAndGet();
+        return job -> put.run(job).whenComplete((written, error) -> pendingPuts.decrementAndGet());
     }
 
-    private List<Entry> take(KeyRange range, List<Page> pages, long wanted) {
-        List<Entry> found =
-                pages.stream().flatMap(page -> page.entries().stream()).toList();
-        if (found.size() > SCANNED_MAX) {
-            throw KvException.invalid(
-                    "limit",
-                    "a transaction reads at most " + SCANNED_MAX + " keys of a range; use a snapshot to read more");
-        }
-        Bytes end = found.size() < wanted
-                ? range.end()
-                : new Bytes(found.getLast().key().wire.concat(ByteString.copyFrom(new byte[1])));
-        return footprint.read(new KeyRange(range.start(), end), found, pages.size());
+    void add(Bytes key, long delta, long min, long max, Expiry expiry) {
+        check();
+        footprint.add(key, delta, min, max, expiry);
+    }
+
+    void require(Condition condition) {
+        check();
+        footprint.require(condition);
+    }
+
+    Job.Work<List<Entry>> scan(Scan scan) {
+        check();
+        return explained(number - 1, new TransactionScan(requests, footprint, scan));
     }
 
     /** The version of what was written, or 0 if nothing was; empty if something that was read has changed. */
     CompletableFuture<Optional<Long>> commit(Job job) {
         if (requests.deadline().isOver()) {
-            return failedFuture(late("its function took too long"));
+            return failedFuture(late());
         }
-        if (footprint.isTorn() || !footprint.hasWrites()) {
-            return holds(job).thenApply(holds -> holds ? Optional.of(0L) : Optional.empty());
+        if (pendingPuts.get() > 0) {
+            return failedFuture(
+                    KvException.invalid("transaction", "its function ended before putKeepingTtl had completed"));
         }
-        return requests.write(footprint.commit())
+        Job.Work<Boolean> holds = this::holds;
+        Job.Work<Optional<Long>> commit = footprint.isTorn() || !footprint.hasWrites()
+                ? holds.map(valid -> valid ? Optional.of(0L) : Optional.empty())
+                : this::writeBatch;
+        return explained(number - 1, commit).run(job);
+    }
+
+    private CompletableFuture<Optional<Long>> writeBatch(Job job) {
+        Footprint.CommitBatch commit = footprint.commit();
+        Kv.BatchWriteRequest sent = commit.batch().build();
+        CompletableFuture<Optional<Long>> written = requests.write(commit.batch())
                 .run(job)
-                .thenApply(result -> result.applied() ? Optional.of(result.version()) : Optional.empty());
+                .thenCompose(result -> {
+                    if (result.applied()) {
+                        return completedFuture(Optional.of(sent.getOperationsCount() == 0 ? 0 : result.version()));
+                    }
+                    if (result.failedCondition() < commit.readConditions()) {
+                        return completedFuture(Optional.empty());
+                    }
+                    Bytes key = new Bytes(
+                            sent.getConditions(result.failedCondition()).getKey());
+                    return unlessConflict(
+                            job,
+                            commit,
+                            KvException.refused("a required condition on key \"" + key + "\" does not hold"));
+                });
+        return Futures.recover(
+                written,
+                KvException.OutOfBounds.class,
+                bound -> unlessConflict(job, commit, bound.skipping(commit.writes())));
+    }
+
+    /** Across shards, a node may report a bound or a required condition although a read has changed too. */
+    private CompletableFuture<Optional<Long>> unlessConflict(
+            Job job, Footprint.CommitBatch commit, KvException refusal) {
+        CompletableFuture<Boolean> valid = commit.readConditions() == 0 ? completedFuture(true) : holdsAtOnce(job);
+        return valid.thenCompose(holds -> holds ? failedFuture(refusal) : completedFuture(Optional.empty()));
     }
 
     /** Whether what the function threw is to be told. If nobody can say, a request of its own that failed says more of the cause. */
     CompletableFuture<Boolean> tells(Job job, Throwable thrown) {
         return Futures.recover(
-                holds(job),
+                explained(number - 1, this::holds).run(job),
                 KvException.class,
                 error -> thrown instanceof KvException ? completedFuture(true) : failedFuture(error));
     }
@@ -203,20 +210,24 @@ final class Run {
         long pause = ThreadLocalRandom.current().nextLong(most);
         end();
         if (requests.deadline().remaining() <= pause) {
-            return failedFuture(late("every attempt conflicted with concurrent writes"));
+            return failedFuture(conflicted(number, ""));
         }
-        Requests plain = requests.withReads(ReadMode.LINEARIZABLE).reserving(0);
+        Requests plain = requests.withReads(ReadMode.LINEARIZABLE).reserving(0).boundTo(null);
+        Job.Work<Run> next = own -> footprint.hasWrites() ? inTurn(own, plain) : atSnapshot(own, plain);
         return job.sleep(requests.reserve() == 0 ? pause : 0)
-                .thenCompose(slept -> footprint.hasWrites() ? inTurn(job, plain) : atSnapshot(job, plain));
+                .thenCompose(slept -> explained(number, next).run(job));
     }
 
     /** For one that only read. Where no snapshot can be had now it tries as before. */
     private CompletableFuture<Run> atSnapshot(Job job, Requests plain) {
         Deadline deadline = plain.deadline();
-        var taken = plain.until(deadline.within(ADVICE))
+        // In a later keyspace of this name, the snapshot's timestamp would show a state that never existed.
+        Routes routes = plain.scope().known;
+        Requests bound = plain.boundTo(routes == null ? null : routes.identity);
+        var taken = bound.until(deadline.within(ADVICE))
                 .snapshot(Duration.ofNanos(deadline.remaining() + 1))
                 .run(job)
-                .thenApply(at -> plain.withReads(ReadMode.snapshot(at)));
+                .thenApply(at -> bound.withReads(ReadMode.snapshot(at)));
         return advice(job, taken, plain).thenApply(next -> new Run(next, number + 1));
     }
 
@@ -236,7 +247,7 @@ final class Run {
         var ready = advice(job, turn, false)
                 .thenCompose(given -> Futures.all(keys.stream()
                         .map(key -> next.requests
-                                .get(key)
+                                .row(key)
                                 .run(job)
                                 .thenAccept(found -> next.footprint.readAhead(key, found)))
                         .toList()));
@@ -258,7 +269,34 @@ final class Run {
         }
     }
 
-    KvException late(String why) {
-        return requests.deadline().exceeded(number, Outcome.NOT_APPLIED, "the transaction was not committed: " + why);
+    /** The error of a function that has not returned by the deadline. */
+    KvException late() {
+        if (number > 1) {
+            return conflicted(number - 1, "; the deadline passed while its function ran");
+        }
+        String why = "the transaction was not committed: its function took too long";
+        return requests.deadline().exceeded(number, Outcome.NOT_APPLIED, why);
+    }
+
+    /** Blames a timeout on the conflicts before it, which have left the last request too little time. */
+    private <T> Job.Work<T> explained(int conflicts, Job.Work<T> work) {
+        if (conflicts == 0) {
+            return work;
+        }
+        return job -> Futures.recover(
+                work.run(job),
+                KvException.DeadlineExceeded.class,
+                late -> failedFuture(
+                        late.outcome() == Outcome.UNKNOWN
+                                ? late
+                                : conflicted(conflicts, "; its last request failed: " + late.getMessage())));
+    }
+
+    private KvException conflicted(int runs, String cause) {
+        String count = runs + (runs == 1 ? " run" : " runs");
+        String timeout = Durations.words(requests.deadline().timeout());
+        String message = "the transaction conflicted with concurrent writes in " + count + " and did not commit within "
+                + timeout + ": reduce contention on its keys, or use add for counters";
+        return KvException.of("DEADLINE_EXCEEDED", Outcome.NOT_APPLIED, message + cause);
     }
 }

@@ -10,6 +10,7 @@ import kv.v1.Kv;
 public final class Scan {
     private static final int PAGE_SIZE = 1000;
     private static final int PAGE_SIZE_MAX = 10_000;
+    private static final int DEFAULT_PAGE_LIMIT = 100;
 
     /** Without header, cursor and read mode. */
     final Kv.ScanRequest wire;
@@ -56,7 +57,7 @@ public final class Scan {
         return matching(Bytes.of(pattern));
     }
 
-    /** Sets the maximum total number of entries. */
+    /** Sets the maximum total number of entries, or the size of a {@link ScanPage}. */
     public Scan limit(long entries) {
         if (entries < 0) {
             throw KvException.invalid("limit", "must not be negative, is " + entries);
@@ -77,19 +78,49 @@ public final class Scan {
         return new Scan(wire.toBuilder().setKeysOnly(true), limit);
     }
 
-    /** Returns keys in descending order. Requires a range keyspace, and is not available in transactions. */
+    /** Returns keys in descending order. Requires a range keyspace. */
     public Scan reverse() {
         return new Scan(wire.toBuilder().setReverse(true), limit);
     }
 
-    /** Returns the entries of a page that match the pattern, which older nodes ignore. */
-    Stream<Entry> entriesOf(Kv.ScanResponse page) {
-        Stream<Kv.KeyValue> entries = page.getEntriesList().stream();
-        if (!wire.getPattern().isEmpty()) {
-            Glob glob = new Glob(wire.getPattern());
-            entries = entries.filter(entry -> glob.matches(entry.getKey()));
+    /**
+     * Omits the internal rows of leases, locks, consumer groups and replication. Fails with the reason {@code REFUSED}
+     * if a node is too old for this option. Not available in transactions.
+     */
+    public Scan userKeysOnly() {
+        return new Scan(wire.toBuilder().setUserKeysOnly(true), limit);
+    }
+
+    /** Returns the size of a {@link ScanPage}. */
+    int pageLimit() {
+        if (limit == Long.MAX_VALUE) {
+            return DEFAULT_PAGE_LIMIT;
         }
-        return entries.map(Entry::of);
+        if (limit < 1 || limit > PAGE_SIZE_MAX) {
+            throw KvException.invalid("limit", "must be between 1 and " + PAGE_SIZE_MAX + " for a page, is " + limit);
+        }
+        return (int) limit;
+    }
+
+    /** Returns the rows of a response. Older nodes ignore options, so it applies the pattern and checks the others. */
+    Stream<Kv.KeyValue> rowsOf(Kv.ScanResponse page) {
+        if (wire.getReverse() && !page.getReverse()) {
+            throw KvException.unsupported("reverse scans");
+        }
+        if (wire.getUserKeysOnly() && !page.getUserKeysOnly()) {
+            throw KvException.refused("the node cannot omit internal rows: upgrade all nodes");
+        }
+        Stream<Kv.KeyValue> rows = page.getEntriesList().stream();
+        if (wire.getPattern().isEmpty()) {
+            return rows;
+        }
+        Glob glob = new Glob(wire.getPattern());
+        return rows.filter(row -> glob.matches(row.getKey()));
+    }
+
+    /** Returns the scan that a count of these keys sends. */
+    Scan counting() {
+        return new Scan(wire.toBuilder().clearReverse().setKeysOnly(true).setCountOnly(true), limit);
     }
 
     /** Users' keys. */

@@ -10,7 +10,7 @@ import org.jspecify.annotations.Nullable;
  * One attempt of a serializable transaction. Its reads may be mutually inconsistent, in which case it does not commit
  * and the function is retried.
  */
-public final class Transaction implements Puts<Transaction> {
+public final class Transaction implements Puts<Transaction>, Adds<Transaction> {
     /** A transaction's function. It may run several times, so it should have no side effects. */
     @FunctionalInterface
     public interface Body<T extends @Nullable Object, X extends Exception> {
@@ -34,7 +34,7 @@ public final class Transaction implements Puts<Transaction> {
 
     /**
      * Reads up to 4,000 keys in order. A concurrent insert into the range is a conflict (no phantoms). In a hash
-     * keyspace, the range must be within one hash tag.
+     * keyspace, the range must be within one hash tag, and the scan cannot be reversed.
      */
     public List<Entry> scan(Scan scan) {
         return run.requests.jobs().await(run.scan(scan));
@@ -43,6 +43,38 @@ public final class Transaction implements Puts<Transaction> {
     @Override
     public Transaction put(Bytes key, Bytes value, Expiry expiry) {
         run.write(key, Optional.of(requireNonNull(value, "value")), expiry);
+        return this;
+    }
+
+    /**
+     * Writes a key and keeps its expiry time or lease, whereas {@code put} replaces them. Reads the key unless the
+     * transaction already has.
+     */
+    public Transaction putKeepingTtl(Bytes key, Bytes value) {
+        run.requests.jobs().await(run.putKeepingTtl(key, value));
+        return this;
+    }
+
+    public Transaction putKeepingTtl(String key, Bytes value) {
+        return putKeepingTtl(Bytes.of(key), value);
+    }
+
+    public Transaction putKeepingTtl(String key, String value) {
+        return putKeepingTtl(key, Bytes.of(value));
+    }
+
+    @Override
+    public Transaction add(Bytes key, long delta, long min, long max, Expiry expiry) {
+        run.add(key, delta, min, max, expiry);
+        return this;
+    }
+
+    /**
+     * Makes the commit depend on a condition, such as {@link Lock#guard}. If it does not hold, the transaction fails
+     * with the reason {@code REFUSED} and is not retried.
+     */
+    public Transaction require(Condition condition) {
+        run.require(condition);
         return this;
     }
 

@@ -1,0 +1,42 @@
+package kv.client;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.stream.IntStream;
+import org.junit.jupiter.api.Test;
+
+/** One client holds many watches at a real node, and an unread one delays no other. */
+final class ManyWatchesTest extends LocalNode {
+    private static final int WATCHES = 10_000;
+
+    @Test
+    void tenThousandWatchesWorkBesideOneThatOverflows() {
+        Watcher unread = kv.watch(Watch.key("large"));
+        List<AsyncWatcher> watchers =
+                IntStream.range(0, WATCHES)
+                        .mapToObj(user -> kv.async().watch(Watch.key("user/" + user)))
+                        .toList()
+                        .stream()
+                        .map(CompletableFuture::join)
+                        .toList();
+        List<Long> versions = new ArrayList<>();
+        for (int write = 0; write < 24; write++) {
+            versions.add(kv.put("large", Bytes.of(new byte[Unread.BYTES_MAX / 4])));
+        }
+        for (int user = WATCHES - 1; user >= 0; user -= 101) {
+            long version = kv.put("user/" + user, "");
+            Commit commit = watchers.get(user).next().join().orElseThrow();
+            assertEquals(version, commit.events().getFirst().version());
+        }
+        for (long version : versions) {
+            assertEquals(
+                    List.of(version),
+                    unread.next().orElseThrow().events().stream()
+                            .map(Event::version)
+                            .toList());
+        }
+    }
+}
