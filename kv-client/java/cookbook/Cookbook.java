@@ -21,14 +21,19 @@ public final class Cookbook {
             "outbox",
             Outbox::run,
             "ledger",
-            Ledger::run);
+            Ledger::run,
+            "orders",
+            Orders::run);
 
     private Cookbook() {}
 
     public static void main(String[] arguments) {
         Consumer<KvClient> recipe = arguments.length == 1 ? RECIPES.get(arguments[0]) : null;
+        if (arguments.length == 3 && arguments[0].equals("orders") && arguments[2].matches("[1-9][0-9]{0,8}")) {
+            recipe = kv -> Orders.run(kv.keyspace(arguments[1]), Integer.parseInt(arguments[2]));
+        }
         if (recipe == null) {
-            System.err.println("specify one of " + new TreeSet<>(RECIPES.keySet()));
+            System.err.println("specify one of " + new TreeSet<>(RECIPES.keySet()) + ", or orders KEYSPACE COUNT");
             System.exit(2);
             return;
         }
