@@ -17,6 +17,9 @@ from kv_client._connection import wire
 PATIENT = 60.0
 """Seconds. A busy machine is no reason for a test to fail."""
 LIMITS: dict[str, Any] = {"timeout": PATIENT, "attempt_timeout": PATIENT, "connect_timeout": PATIENT}
+HOST = f"127.73.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
+"""Of the real node. Differs between concurrent runs."""
+ADDRESS = f"{HOST}:17001"
 SOURCE = Path(__file__).resolve().parents[1] / "src"
 
 

@@ -55,12 +55,13 @@ class Node(grpc.GenericRpcHandler):
         return (b"" for _ in requests)
 
     def _watch(self, requests: Iterator[bytes], context: Context) -> Iterator[bytes]:
-        start = pb.WatchRequest.FromString(next(requests)).start
-        self.starts.put(start)
+        request = pb.WatchRequest.FromString(next(requests))
+        self.starts.put(start := request.start)
         started = pb.WatchStarted(positions=start.after or [at(1)])
         started.after_timestamp = 0 if self.is_old else start.after_timestamp
-        yield pb.WatchResponse(started=started).SerializeToString()
-        yield from (told.SerializeToString() for told in self._scripts.pop(0))
+        for response in [pb.WatchResponse(started=started), *self._scripts.pop(0)]:
+            response.watch_id = request.watch_id
+            yield response.SerializeToString()
         if self._scripts:
             context.abort(grpc.StatusCode.UNAVAILABLE, "it breaks")
         list(requests)
@@ -133,8 +134,9 @@ def test_closing_a_watch_ends_the_loop_over_it_and_closing_the_client_fails_it()
 
 def test_a_watch_that_is_dropped_unread_leaves_no_thread() -> None:
     def threads() -> int:
-        return sum(thread.name == "kv-call" for thread in threading.enumerate())
+        return sum(thread.name == "kv-call" for thread in set(threading.enumerate()) - others)
 
+    others = set(threading.enumerate())
     many = [told(place, a=place) for place in range(2, 100)]
     with serving(Node(many)) as node, kv.Client(node.address, **LIMITS) as client:
         client.watch()

@@ -7,7 +7,6 @@ where KeyboardInterrupt unwinds it like a cancellation. Deadlines use `time.mono
 
 import asyncio
 import threading
-from collections import deque
 from collections.abc import Coroutine, Iterable
 from contextlib import suppress
 from math import ceil, inf
@@ -127,42 +126,3 @@ def run[T](work: Coroutine[Any, Any, T]) -> T:
     finally:
         work.close()
     raise AssertionError("a blocking request was suspended")
-
-
-class Mailbox[T]:
-    """A bounded queue from one writer to readers in any threads or tasks."""
-
-    def __init__(self, room: int) -> None:
-        self.closed: Cell[bool] = Cell()
-        self._room = room
-        self._items: deque[T] = deque()
-        self._changed: Cell[bool] = Cell()
-        self._lock = threading.Lock()
-
-    def _change(self) -> None:
-        with self._lock:
-            changed, self._changed = self._changed, Cell()
-        changed.set(True)
-
-    async def put(self, wait: Wait, item: T, unless: Cell[Any]) -> bool:
-        """Waits for room; false if it was closed or `unless` was set before."""
-        while self.closed.value is None and unless.value is None:
-            changed = self._changed
-            if len(self._items) < self._room:
-                self._items.append(item)
-                self._change()
-                return True
-            await wait(inf, changed, self.closed, unless)
-        return False
-
-    async def take(self, wait: Wait, until: float) -> T | None:
-        """None if the moment has come, or if it is closed and empty."""
-        while True:
-            changed, is_closed = self._changed, self.closed.value
-            with suppress(IndexError):
-                item = self._items.popleft()
-                self._change()
-                return item
-            if is_closed or monotonic() >= until:
-                return None
-            await wait(until, changed, self.closed)

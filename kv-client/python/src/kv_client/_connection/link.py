@@ -4,7 +4,6 @@ Not here: when to connect (pool).
 """
 
 import asyncio
-import threading
 from dataclasses import replace
 from time import monotonic
 
@@ -12,43 +11,17 @@ from google.protobuf.message import Message
 
 from .._failure import Failure, Silence, silent
 from .._generated import messages as pb
-from .._waiting import BLOCKING, Cell, Mailbox, Wait, run
+from .._waiting import Cell, Wait
 from ..errors import Outcome
 from .credentials import Credentials
 from .pipeline import Answer, CallDeadline, Closed, Pipeline
+from .watch_stream import Feed, Receiver, WatchStream
 from .wire import Stream, Wire
 
 DENIED_SECONDS = 1.0
 """Who was not let in tries again after this."""
 IDLE_POLL_SECONDS = 1.0
 """How often a retired connection is checked for calls and watches."""
-MESSAGES_AHEAD = 2
-"""Of a watch. What is not read stays with the node, and costs nobody anything."""
-
-
-class Feed:
-    """What a node tells of one watch. It is the request half as well: the node goes on for as long as that is open."""
-
-    def __init__(self, request: bytes) -> None:
-        self.messages: Mailbox[bytes] = Mailbox(MESSAGES_AHEAD)
-        self.failure = silent(Silence.LOST, "the node ended the watch")
-        self.stream: Stream | None = None
-        self._request = [request]
-        self._stopped = threading.Event()
-
-    def pull(self) -> bytes | None:
-        if self._request:
-            return self._request.pop()
-        self._stopped.wait()
-        return None
-
-    def stop(self) -> None:
-        self._stopped.set()
-
-    def close(self) -> None:
-        self.messages.closed.set(True)
-        if self.stream is not None:
-            self.stream.cancel()
 
 
 class Link:
@@ -66,6 +39,7 @@ class Link:
         self._user_id = stream.header("kv-user-id")
         self._opened = monotonic()
         self._is_confirmed = False
+        self._watch_streams: list[WatchStream] = []
 
     def closed(self) -> Closed | None:
         if self.denied is not None and monotonic() - self._opened > DENIED_SECONDS:
@@ -146,24 +120,25 @@ class Link:
             return found
         return replace(found, outcome=Outcome.UNKNOWN) if found.silence else await self.refused(wait, until, found)
 
-    def watch(self, request: pb.WatchRequest) -> Feed:
-        feed = Feed(request.SerializeToString())
-        if not self._wire.spawn(lambda: self._feed(feed)):
-            feed.failure = self._wire.lost()
-            feed.close()
+    def watch(self, start: pb.StartWatch, receive: Receiver) -> Feed:
+        """Requests a watch on the first watch stream that has room. Only the background loop calls it."""
+        for watches in self._watch_streams:
+            if feed := watches.add(start, receive):
+                return feed
+        watches = WatchStream()
+        self._watch_streams = [*(other for other in self._watch_streams if not other.is_ended), watches]
+        feed = watches.add(start, receive)
+        assert feed is not None
+        if not self._wire.spawn(lambda: self._serve(watches)):
+            watches.end(self._wire.lost())
         return feed
 
-    def _feed(self, feed: Feed) -> None:
+    def _serve(self, watches: WatchStream) -> None:
         try:
             said = self.denied or self._credentials.authorize(self._wire, self._token)
             if isinstance(said, Failure):
-                feed.failure = said
-                return
-            with self._wire.stream("/kv.v1.KvService/Watch", feed, said) as stream:
-                feed.stream = stream
-                while not feed.messages.closed.value and (message := stream.read()) is not None:
-                    if not run(feed.messages.put(BLOCKING, message, self._wire.why_cut)):
-                        break
-                feed.failure = stream.failure or feed.failure
+                watches.end(said)
+            else:
+                watches.serve(self._wire, said)
         finally:
-            feed.messages.closed.set(True)
+            watches.stop()

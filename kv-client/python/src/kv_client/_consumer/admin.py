@@ -7,7 +7,7 @@ from .._requests import reads, writes
 from .._requests.lock import claims
 from .._requests.scan import read_prefix
 from .._scope import Scope
-from ..data import Condition, ConsumerListing, ConsumerPartition, ConsumerState, Delete
+from ..data import ConsumerListing, ConsumerPartition, ConsumerState, Delete
 from ..errors import InvalidRequestError, KvError, PositionCollectedError
 from .group import STATE_KEY, STATE_PREFIX, Group, deliverable, find
 
@@ -22,7 +22,7 @@ async def listing(scope: Scope) -> list[ConsumerListing]:
         name = re.fullmatch(rb"([^}]+)}", entry.key.removeprefix(STATE_PREFIX))
         if name and (group := Group.parse(name[1].decode(errors="replace"), entry.value)):
             groups.append(group)
-    return [ConsumerListing(*group) for group in sorted(groups)]
+    return [ConsumerListing(group.name, group.prefix, group.partitions) for group in sorted(groups)]
 
 
 async def state(scope: Scope, name: str) -> ConsumerState | None:
@@ -61,7 +61,7 @@ async def reset(scope: Scope, name: str, after: bytes | None) -> bool:
     if (group := await find(scope, name)) is None:
         return False
     puts = await group.start_positions(scope, after)
-    return (await writes.batch(scope, puts, [Condition(group.key, value=group.value)], scope.core.deadline())).applied
+    return (await writes.batch(scope, puts, [group.unchanged], scope.core.deadline())).applied
 
 
 async def delete(scope: Scope, name: str) -> bool:
@@ -72,4 +72,4 @@ async def delete(scope: Scope, name: str) -> bool:
     deletes = [Delete(entry.key) for entry in entries if STATE_KEY.fullmatch(entry.key)]
     if members := await claims(scope, group.members, deadline):
         raise KvError(f"consumer {name!r} has members, such as {members[0].owner!r}: stop them first", reason="REFUSED")
-    return (await writes.batch(scope, deletes, [Condition(group.key, exists=True)], deadline)).applied
+    return (await writes.batch(scope, deletes, [group.unchanged], deadline)).applied

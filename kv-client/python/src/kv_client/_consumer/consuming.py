@@ -5,12 +5,12 @@ from time import monotonic
 
 from .. import _arguments as arguments
 from .._background import first_of
-from .._requests.lease import owner_or_process
+from .._requests.lease import Kept, owner_or_process
 from .._scope import Scope
 from .._waiting import Cell
 from ..data import Data, Seconds
 from .delivery import PendingDelivery
-from .group import find_or_create
+from .group import StaleGroupError, find_or_create
 from .member import Member, MemberOptions
 from .partition import PartitionReader
 
@@ -57,8 +57,15 @@ class Consuming:
 
 
 async def _run(member: Member, joined: Cell[bool]) -> None:
-    membership = await member.lock(member.group.members, "shared")
+    membership = await member.join()
     joined.set(True)
-    readers = [PartitionReader(member, number).run() for number in range(member.group.partitions)]
-    stopped = member.scope.wait(inf, member.ready.closed, member.scope.core.closed)
-    await first_of(member.stay(membership), *readers, stopped)
+    await first_of(_serve(member, membership), member.scope.wait(inf, member.ready.closed, member.scope.core.closed))
+
+
+async def _serve(member: Member, membership: Kept) -> None:
+    while True:
+        readers = [PartitionReader(member, number).run() for number in range(member.group.partitions)]
+        try:
+            await first_of(member.stay(membership), *readers)
+        except StaleGroupError as error:
+            membership = await member.suspend(error)

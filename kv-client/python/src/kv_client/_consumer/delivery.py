@@ -26,6 +26,7 @@ class PendingDelivery:
 
     events: list[Event]
     partition: int
+    attempt: int
     checkpoint: Entry
     """The stored position before the changes."""
     after: bytes
@@ -85,6 +86,10 @@ class DeliveryQueue:
     def take_back(self, source: int) -> bool:
         with self._lock:
             return self._items.pop(source, None) is not None
+
+    def clear(self) -> None:
+        with self._lock:
+            self._items.clear()
 
     async def take(self, scope: Scope, until: float) -> PendingDelivery | None:
         """Raises a queued error. Returns None on timeout, or once the queue is closed."""

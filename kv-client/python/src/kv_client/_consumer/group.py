@@ -17,6 +17,7 @@ from .._requests.lock import Queue
 from .._requests.watch import Watching
 from .._scope import Scope
 from ..data import Condition, Data, Event, Put
+from ..errors import KvError
 
 STATE_PREFIX = b"consumer:{"
 STATE_KEY = re.compile(rb"consumer:\{[^{}]+\}(:part:[0-9]+|:(members|reader:[0-9]+)(:[0-9a-fA-F]{16})?)?")
@@ -25,25 +26,32 @@ PARTITIONS_MAX = 256
 """Each partition costs a watch and a lock."""
 
 
+class StaleGroupError(KvError):
+    """The definition that a member joined is no longer stored."""
+
+
 class Group(NamedTuple):
     """The definition of a group."""
 
     name: str
     prefix: bytes
     partitions: int
+    value: bytes
+    """As it is stored."""
 
     @staticmethod
     def parse(name: str, value: bytes) -> Group | None:
         parsed = re.fullmatch(rb"([0-9]{1,5}) (.*)", value, re.DOTALL)
-        return Group(name, parsed[2], int(parsed[1])) if parsed and 0 < int(parsed[1]) <= SLOTS else None
+        return Group(name, parsed[2], int(parsed[1]), value) if parsed and 0 < int(parsed[1]) <= SLOTS else None
 
     @property
     def key(self) -> bytes:
         return _definition_key(self.name)
 
     @property
-    def value(self) -> bytes:
-        return b"%d %s" % (self.partitions, self.prefix)
+    def unchanged(self) -> Condition:
+        """Holds while the name has this definition, even if the group was restored or created again with it."""
+        return Condition(self.key, value=self.value)
 
     @property
     def members(self) -> Queue:
@@ -54,6 +62,15 @@ class Group(NamedTuple):
 
     def position_key(self, partition: int) -> bytes:
         return b"%s:part:%d" % (self.key, partition)
+
+    async def verify(self, scope: Scope) -> None:
+        """Raises StaleGroupError unless the name still has this definition."""
+        entry = await reads.get(scope, self.key, "linearizable", scope.core.deadline())
+        if entry is None:
+            raise StaleGroupError(f"consumer {self.name!r} was deleted", reason="NOT_FOUND")
+        if entry.value != self.value:
+            why = "was deleted and created again with another prefix or number of partitions: leave it and join again"
+            raise StaleGroupError(f'consumer "{self.name}" {why}', reason="REFUSED")
 
     async def watch(self, scope: Scope, partition: int, after: bytes | None, *, keys_only: bool) -> Watching:
         """Watches the hash slots of one partition."""
@@ -98,7 +115,8 @@ async def find(scope: Scope, name: str) -> Group | None:
 
 async def find_or_create(scope: Scope, name: str, prefix: Data | None, partitions: int, after: bytes | None) -> Group:
     wanted = b"" if prefix is None else arguments.data(prefix, "prefix", arguments.KEY_BYTES_MAX)
-    new = Group(name, wanted, arguments.number(partitions, "partitions", 1, PARTITIONS_MAX))
+    count = arguments.number(partitions, "partitions", 1, PARTITIONS_MAX)
+    new = Group(name, wanted, count, b"%d %s" % (count, wanted))
     while (group := await find(scope, name)) is None:
         puts = [Put(new.key, new.value), *await new.start_positions(scope, after)]
         if await writes.batch(scope, puts, [Condition(new.key, exists=False)], scope.core.deadline()):

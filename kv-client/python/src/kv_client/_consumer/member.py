@@ -1,6 +1,7 @@
 """Membership in a consumer group, and the assignment of partitions. Runs on the background event loop.
 
-Invariant: members that see the same claims of the members' lock compute the same assignment, in every language.
+Invariants: members that see the same claims of the members' lock compute the same assignment, in every language; a
+member stays only in a group with the definition that it joined.
 
 Not here: reading an assigned partition (partition).
 """
@@ -17,7 +18,7 @@ from .._waiting import Cell
 from ..data import LockMode
 from ..errors import DeadlineExceededError
 from .delivery import DeliveryQueue
-from .group import Group
+from .group import Group, StaleGroupError
 
 RETRY_BACKOFF = 1.0
 
@@ -49,6 +50,34 @@ class Member:
     async def lock(self, queue: Queue, mode: LockMode) -> Kept:
         return await acquire(self.scope, queue, mode, self.options.owner, self.options.ttl, None)
 
+    async def join(self) -> Kept:
+        """Returns the membership. A group that has a member cannot be deleted, so the check comes second."""
+        membership = await self.lock(self.group.members, "shared")
+        try:
+            await self.group.verify(self.scope)
+        except BaseException:
+            membership.abandon()
+            raise
+        return membership
+
+    async def rejoin(self) -> Kept:
+        await self.group.verify(self.scope)
+        return await self.join()
+
+    async def suspend(self, error: Exception) -> Kept:
+        """Reports errors until the member's definition is stored again, and then returns a new membership."""
+        self._assign([])
+        self.ready.clear()
+        while True:
+            await self.back_off(None, error)
+            try:
+                membership = await self.rejoin()
+            except Exception as again:
+                error = again
+            else:
+                self.ready.clear()
+                return membership
+
     async def wait_assigned(self, partition: int, *, to_self: bool) -> None:
         while (partition in self._assigned) != to_self:
             await self.scope.wait(inf, self._reassigned)
@@ -62,7 +91,7 @@ class Member:
         await asyncio.sleep(RETRY_BACKOFF)
 
     async def stay(self, membership: Kept) -> None:
-        """Updates the assignment until cancelled, and rejoins whenever the membership has expired."""
+        """Updates the assignment until cancelled or the group is stale, and rejoins if the membership has expired."""
         changes = ClaimChanges(self.scope, self.group.members)
         try:
             while True:
@@ -72,7 +101,9 @@ class Member:
                         self._assign(assignment(tokens.index(membership.version), len(tokens), self.group.partitions))
                     else:
                         self._assign([])
-                        membership = await self.lock(self.group.members, "shared")
+                        membership = await self.rejoin()
+                except StaleGroupError:
+                    raise
                 except Exception as error:
                     changes.restart()
                     await self.back_off(None, error)

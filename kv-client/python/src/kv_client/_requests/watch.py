@@ -1,44 +1,36 @@
 """Watches, which stream changes as they are committed.
 
-A background task reads from one node at a time, reconnects on failure, and passes whole commits to the caller.
+A background task keeps the watch on the stream of one node at a time. It resumes the watch after a failure, and when
+the caller reads a watch that was cancelled because its buffer was full.
 
 Invariants: the changes of a key arrive exactly once and in order, even across node and connection failures, or the
 watch ends with an error; the changes that one request made in a shard arrive together; the position covers only the
 changes that the caller has consumed.
+
+Not here: assembling commits (watch_buffer), sharing a stream (connection/watch_stream).
 """
 
-from itertools import groupby
 from math import inf
 from time import monotonic
-from typing import NamedTuple
 
 from .. import _arguments as arguments
-from .._connection.link import Feed, Link
+from .._connection.link import Link
 from .._connection.timeouts import next_timeout
+from .._connection.watch_stream import Feed
 from .._core import Deadline
-from .._failure import Failure, Retry, Silence, Troubles, decode, silent, unsupported
+from .._failure import Failure, Retry, Silence, Troubles, silent
 from .._generated import messages as pb
-from .._keys import KeyRange
 from .._observation import LOGGER
 from .._positions import Positions
 from .._scope import Scope
-from .._waiting import Cell, Mailbox
+from .._waiting import Cell
 from ..data import Data, Event, Snapshot
+from .watch_buffer import FULL, WatchBuffer
 from .watch_search import Search, is_behind
 
 PAUSE_MIN = 0.02
 PAUSE_MAX = 1.0
 """Between two rounds to find a node that goes on."""
-COMMITS_AHEAD = 16
-"""That wait for the caller. The rest stays with the node."""
-
-
-class _Commit(NamedTuple):
-    """Without events it only tells a position."""
-
-    events: list[Event]
-    keys: KeyRange | None
-    place: int
 
 
 def start_of(
@@ -67,23 +59,27 @@ def start_of(
 class Watching:
     """The caller's end."""
 
-    def __init__(self, scope: Scope, follower: _Follower, deadline: Deadline) -> None:
-        self.positions = Positions()
+    def __init__(self, scope: Scope, buffer: WatchBuffer, deadline: Deadline) -> None:
         self.is_stopped = False
         self._scope = scope
-        self._commits = follower.commits
-        self._job = scope.core.background.spawn(follower.follow(deadline))
-        self._job.future.add_done_callback(lambda _: follower.commits.closed.set(True))
+        self._buffer = buffer
+        self._started: Cell[bool] = Cell()
+        self._job = scope.core.background.spawn(_Follower(scope.behind(), buffer).follow(self._started, deadline))
+
+    @property
+    def positions(self) -> Positions:
+        return self._buffer.consumed
 
     @staticmethod
     async def begin(scope: Scope, start: pb.StartWatch, after: bytes | None, deadline: Deadline) -> Watching:
         if after is not None and start.after_timestamp:
             raise arguments.invalid("after_version", "cannot be combined with after")
-        follower = _Follower(scope.behind(), start, Positions() if after is None else Positions.stored(after))
-        watching = Watching(scope, follower, deadline)
+        buffer = WatchBuffer(start, Positions() if after is None else Positions.stored(after))
+        watching = Watching(scope, buffer, deadline)
         try:
-            await scope.wait(inf, follower.started, watching._job.ended)
-            watching.positions = follower.started.value or await watching._job.result(scope.wait)
+            await scope.wait(inf, watching._started, watching._job.ended)
+            if not watching._started.value:
+                await watching._job.result(scope.wait)
         except BaseException:
             watching.stop()
             raise
@@ -93,24 +89,15 @@ class Watching:
         """None if the moment has come, or it was stopped."""
         while not self.is_stopped:
             self._scope.check_open()
-            is_ended = self._commits.closed.value and not self.is_stopped
-            commit = await self._commits.take(self._scope.wait, until)
-            if commit is not None:
-                if commit.keys is not None:
-                    self.positions.reach(commit.keys, commit.place)
-                if commit.events:
-                    return commit.events
-            elif is_ended:
+            is_ended, changed = self._job.ended.value and not self.is_stopped, self._buffer.changed
+            if (events := self._buffer.take()) is not None:
+                return events
+            if is_ended:
                 await self._job.result(self._scope.wait)
-            elif monotonic() >= until:
+            if monotonic() >= until:
                 break
+            await self._scope.wait(until, changed, self._job.ended)
         return None
-
-    async def next_received(self) -> list[Event] | None:
-        """Returns a commit that has already arrived. On the background loop, lets the follower refill the mailbox."""
-        if (events := await self.next(0)) is None:
-            await self._scope.wait(0)
-        return events or await self.next(0)
 
     def stop(self) -> None:
         self.is_stopped = True
@@ -119,57 +106,35 @@ class Watching:
 
 
 class _Follower:
-    def __init__(self, scope: Scope, start: pb.StartWatch, after: Positions) -> None:
-        self.commits: Mailbox[_Commit] = Mailbox(COMMITS_AHEAD)
-        self.started: Cell[Positions] = Cell()
+    def __init__(self, scope: Scope, buffer: WatchBuffer) -> None:
         self._scope = scope
-        self._start = start
-        self._positions = after
-        """Of what was handed over."""
+        self._buffer = buffer
 
-    async def follow(self, deadline: Deadline) -> Positions:
+    async def follow(self, started: Cell[bool], deadline: Deadline) -> None:
         """Ends only by an error, or by being cancelled."""
+        scope = self._scope
         while True:
             link, feed = await self._open(deadline)
-            self.started.set(Positions(self._positions.parts()))
+            started.set(True)
             deadline = Deadline(inf, inf)
             try:
-                failure = await link.refused(self._scope.wait, inf, await self._read(feed))
+                while (failure := feed.ended.value) is None:
+                    await scope.wait(inf, feed.ended)
             finally:
                 feed.close()
+            failure = await link.refused(scope.wait, inf, failure)
             # What proved who this client is may have expired: it is proved again.
             if not (_passes(failure) or is_behind(failure) or failure.reason == "UNAUTHENTICATED"):
                 raise failure.error()
-            LOGGER.debug("resuming a watch in %s: %s", self._scope.routes.keyspace, failure.message)
-            await self._scope.pause(PAUSE_MIN)
+            LOGGER.debug("resuming a watch in %s: %s", scope.routes.keyspace, failure.message)
+            if failure is FULL:
+                await scope.wait(inf, self._buffer.has_room)
+            else:
+                await scope.pause(PAUSE_MIN)
 
-    async def _read(self, feed: Feed) -> Failure:
-        # Of a commit whose rest is still to come. If the stream breaks, the next node tells it from its beginning.
-        begun: list[pb.KeyChange] = []
-        while not isinstance(told := await self._take(feed, inf), Failure):
-            changes = told.changes
-            self._scope.core.note_seen(changes.timestamp)
-            begun += changes.changes
-            if changes.goes_on or not told.HasField("changes"):
-                continue
-            keys = KeyRange(changes.position.start, changes.position.end) if changes.HasField("position") else None
-            for place, commit in groupby(begun, lambda change: change.place):
-                await self._hand_over(_Commit([_event(change) for change in commit], keys, place))
-            await self._hand_over(_Commit([], keys, changes.position.place))
-            begun = []
-        return told
-
-    async def _hand_over(self, commit: _Commit) -> None:
-        await self.commits.put(self._scope.wait, commit, self._scope.core.closed)
-        if commit.keys is not None:
-            self._positions.reach(commit.keys, commit.place)
-
-    async def _take(self, feed: Feed, until: float) -> pb.WatchResponse | Failure:
-        message = await feed.messages.take(self._scope.wait, until)
-        if message is None:
-            return feed.failure if feed.messages.closed.value else silent(Silence.TIMED_OUT, "no response in time")
-        told = pb.WatchResponse.FromString(message)
-        return decode(told.ended) if told.HasField("ended") else told
+    def _receive(self, response: pb.WatchResponse) -> Failure | None:
+        self._scope.core.note_seen(response.changes.timestamp)
+        return self._buffer.receive(response)
 
     async def _open(self, deadline: Deadline) -> tuple[Link, Feed]:
         """Finds a node that goes on from the position."""
@@ -188,7 +153,7 @@ class _Follower:
             for address in core.addresses(scope.routes.known):
                 scope.check_open()
                 began = monotonic()
-                opened = await self._ask(address, min(began + timeout, deadline.at))
+                opened = await self._ask(address, timeout, deadline)
                 if not isinstance(opened, Failure):
                     core.answered(address)
                     return opened
@@ -208,38 +173,32 @@ class _Follower:
             await scope.pause(min(pause, deadline.remaining()))
             pause = min(pause * 2, PAUSE_MAX)
 
-    async def _ask(self, address: str, until: float) -> tuple[Link, Feed] | Failure:
-        scope = self._scope
+    async def _ask(self, address: str, timeout: float, deadline: Deadline) -> tuple[Link, Feed] | Failure:
+        scope, until = self._scope, min(monotonic() + timeout, deadline.at)
         link = await scope.core.pool.get(address).link(scope.wait, until)
         if isinstance(link, Failure):
             return link
-        request = pb.WatchRequest(watch_id=1, start=self._start)
-        request.start.header.cluster_id = scope.core.cluster
-        request.start.header.keyspace = scope.wire_name
-        request.start.after.extend(self._positions.parts())
-        feed, is_started = link.watch(request), False
+        start = self._buffer.restart()
+        start.header.cluster_id = scope.core.cluster
+        start.header.keyspace = scope.wire_name
+        feed = link.watch(start, self._receive)
         try:
-            first = await self._take(feed, until)
-            if isinstance(first, Failure):
-                return await link.refused(scope.wait, until, first)
-            if not first.HasField("started"):
-                return silent(Silence.LOST, "the node did not start the watch")
-            link.accepted()
-            if first.started.after_timestamp != self._start.after_timestamp:
-                return unsupported("watches that start after a version")
-            # From now on, the positions say where to resume.
-            self._start.after_timestamp = 0
-            self._positions, is_started = Positions(first.started.positions), True
-            return link, feed
-        finally:
-            if not is_started:
-                feed.close()
+            ahead = feed.starts_ahead()
+            await scope.wait(until, feed.started, feed.ended)
+            # Thousands of watches resume together. The attempt goes on while the node confirms those before it.
+            while not (feed.started.value or feed.ended.value) and feed.starts_ahead() < ahead:
+                ahead, until = feed.starts_ahead(), min(monotonic() + timeout, deadline.at)
+                await scope.wait(until, feed.started, feed.ended)
+        except BaseException:
+            feed.close()
+            raise
+        if not (feed.started.value or feed.ended.value):
+            feed.close(silent(Silence.TIMED_OUT, "no response in time"))
+        if (failure := feed.ended.value) and not feed.started.value:
+            return await link.refused(scope.wait, until, failure)
+        link.accepted()
+        return link, feed
 
 
 def _passes(failure: Failure) -> bool:
     return failure.retry not in (Retry.NEVER, Retry.NEW_SEQUENCE)
-
-
-def _event(change: pb.KeyChange) -> Event:
-    entry, previous = change.entry, arguments.entry(change.previous) if change.HasField("previous") else None
-    return Event(entry.key, None if change.deleted else entry.value, entry.commit_timestamp, previous)
