@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fakes import Fake, python
+from fakes import ADDRESS, Fake, python
 
 PROGRAMS = Path(__file__).with_name("programs.py")
 
@@ -28,6 +28,14 @@ def test_writes_that_are_in_flight_at_a_fork_are_applied_once(fake: Fake) -> Non
 
 def test_a_lock_stays_with_the_parent_when_the_child_ends(fake: Fake) -> None:
     play("with_a_lock", fake)
+
+
+@pytest.mark.usefixtures("real")
+@pytest.mark.parametrize("order", ["patch-first", "import-first"])
+def test_clients_cooperate_with_gevent(order: str) -> None:
+    ran = python("-W", "ignore::DeprecationWarning", PROGRAMS.with_name("under_gevent.py"), ADDRESS, order)
+    assert "Traceback" not in ran.stderr, ran.stderr
+    assert ran.stdout == "done\n"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it counts sockets in /proc")

@@ -20,6 +20,7 @@ from typing import Protocol, cast
 import grpc
 from google.protobuf.message import DecodeError
 
+from .. import _gevent
 from .._failure import Failure, Silence, decode, silent
 from .._generated import messages as pb
 from .._options import MAKE_CA, Options
@@ -250,6 +251,12 @@ class _Process:
         self.wires: set[Wire] = set()
         self.has_used_grpc = False
 
+    def adopt_gevent(self) -> None:
+        # If this module was imported before gevent's patches, a wait for the original lock would stop all greenlets.
+        if type(self.gate) is not type(gate := threading.Lock()):
+            self.gate = gate
+        _gevent.prepare_grpc(len(self.wires) + 1)
+
     def before_fork(self) -> None:
         self.gate.acquire()
         wires, until = self.wires.copy(), monotonic() + FORK_SECONDS
@@ -276,6 +283,8 @@ if hasattr(os, "register_at_fork"):
 @contextmanager
 def dial(address: str, options: Options) -> Iterator[Wire]:
     """When it is left, the wire has no socket and no thread any more."""
+    if _gevent.is_active():
+        _PROCESS.adopt_gevent()
     with _PROCESS.gate:
         wire = Wire(address, options)
         _PROCESS.wires.add(wire)
