@@ -5,6 +5,7 @@ The ops are coroutines for both. With the blocking client they never suspend, an
 
 import inspect
 import math
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, Protocol, cast
 
@@ -12,6 +13,9 @@ import kv_client as kv
 
 Json = dict[str, Any]
 Keys = kv.Keyspace | kv.AsyncKeyspace
+
+COUNT_OPTIONS = ("prefix", "start", "end", "pattern", "user_keys_only", "read", "timeout_ms")
+SCAN_OPTIONS = (*COUNT_OPTIONS, "limit", "keys_only", "reverse")
 
 
 class CallerError(Exception):
@@ -89,7 +93,7 @@ def read(told: Json) -> kv.Read:
 
 CONVERTED: dict[str, Callable[[Any], object]] = {
     **dict.fromkeys(("key", "value", "prefix", "start", "end", "pattern"), raw),
-    **dict.fromkeys(("version", "after_version", "delta"), int),
+    **dict.fromkeys(("version", "after_version", "delta", "min", "max"), int),
     "read": read,
     "split_keys": lambda keys: list(map(raw, keys)),
     "after": bytes.fromhex,
@@ -102,8 +106,8 @@ def condition(told: Json) -> kv.Condition:
 
 
 def operation(fields: Json) -> kv.Operation:
-    if integers := {name: int(text) for name, text in options(fields, "delta", "min", "max").items()}:
-        return kv.Add(raw(fields["key"]), **integers, **options(fields, "ttl_ms"))
+    if fields.get("delta") is not None:
+        return kv.Add(**options(fields, "key", "delta", "min", "max", "ttl_ms"))
     if fields.get("value") is None:
         return kv.Delete(raw(fields["key"]))
     return kv.Put(**options(fields, "key", "value", "ttl_ms"))
@@ -172,12 +176,15 @@ class Driver:
         return {"entries": list(map(entry, await got(self._keys(request).get_many(keys, **given))))}
 
     async def scan(self, request: Json) -> Json:
-        selection = ("prefix", "start", "end", "pattern")
-        given = options(request, *selection, "limit", "page_size", "keys_only", "reverse", "read", "timeout_ms")
+        given = options(request, *SCAN_OPTIONS, "page_size")
         return {"entries": list(map(entry, await all_of(self._keys(request).scan(**given))))}
 
+    async def scan_page(self, request: Json) -> Json:
+        page = await got(self._keys(request).scan_page(**options(request, *SCAN_OPTIONS, "cursor")))
+        return {"entries": list(map(entry, page.entries)), "cursor": page.cursor}
+
     async def count(self, request: Json) -> Json:
-        given = options(request, "prefix", "start", "end", "pattern", "read", "timeout_ms")
+        given = options(request, *COUNT_OPTIONS)
         return {"count": await got(self._keys(request).count(**given))}
 
     async def delete_range(self, request: Json) -> Json:
@@ -244,10 +251,15 @@ class Driver:
             case "get":
                 return {"entry": entry(await got(running.run.get(raw(request["key"]))))}
             case "scan":
-                found = await got(running.run.scan(**options(request, "prefix", "start", "end", "limit")))
+                found = await got(running.run.scan(**options(request, "prefix", "start", "end", "limit", "reverse")))
                 return {"entries": list(map(entry, found))}
             case "put":
-                running.run.put(**options(request, "key", "value", "ttl_ms"))
+                lease = self._leases[request["lease"]] if request.get("lease") else None
+                running.run.put(lease=lease, **options(request, "key", "value", "ttl_ms", "keep_ttl"))
+            case "add":
+                running.run.add(**options(request, "key", "delta", "min", "max", "ttl_ms"))
+            case "require":
+                running.run.require(self._required(request))
             case "delete":
                 running.run.delete(raw(request["key"]))
             case _:
@@ -257,6 +269,11 @@ class Driver:
                     del self._transactions[request["txn"]]
                 return state
         return {}
+
+    def _required(self, request: Json) -> kv.Condition:
+        if request.get("guard"):
+            return self._locks[request["guard"]].guard
+        return self._leases[request["lease"]].guard if request.get("lease") else condition(request["condition"])
 
     async def watch(self, request: Json) -> Json:
         given = options(
@@ -336,13 +353,16 @@ class Driver:
         if delivery is None:
             return {"events": None}
         self._deliveries[name] = delivery
-        return {"events": list(map(event, delivery.events))}
+        return {"events": list(map(event, delivery.events)), "attempt": delivery.attempt}
 
     async def acknowledge(self, request: Json) -> None:
         await got(self._deliveries.pop(request["consumer"]).acknowledge())
 
     async def leave(self, request: Json) -> None:
         await got(self._consumers[request["consumer"]].leave())
+
+    async def threads(self, _request: Json) -> Json:
+        return {"threads": threading.active_count()}
 
     async def version(self, _request: Json) -> Json:
         return {"version": kv.VERSION}

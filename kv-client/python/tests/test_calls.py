@@ -101,6 +101,14 @@ def test_the_outcome_stays_unknown_after_an_attempt_that_was_not_applied(fake: F
     assert (copy.reason, copy.outcome, str(copy)) == ("INVALID_REQUEST", kv.Outcome.UNKNOWN, str(raised.value))
 
 
+def test_a_timeout_is_a_timeout_error_that_keeps_its_fields_when_pickled() -> None:
+    with pytest.raises(TimeoutError, match=r"^timed out after 0.01 s") as raised:
+        kv.Client(dead_address()).get("a", timeout=0.01)
+    copy = pickle.loads(pickle.dumps(raised.value))
+    assert isinstance(copy, kv.DeadlineExceededError)
+    assert (copy.reason, copy.outcome, str(copy)) == ("DEADLINE_EXCEEDED", kv.Outcome.NOT_APPLIED, str(raised.value))
+
+
 def test_a_release_that_failed_is_tried_again_and_one_that_succeeded_is_not(fake: Fake, client: kv.Client) -> None:
     lock = client.lock("a", ttl=3600)
     fake.tell("reply n1 invalid")
@@ -231,7 +239,7 @@ def test_a_task_that_is_cancelled_while_it_waits_for_a_lock_leaves_no_claim(fake
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("name", ["Client", "Transaction", "Watch", "Lease", "Lock"])
+@pytest.mark.parametrize("name", ["Client", "Transaction", "Watch", "Lease", "Lock", "Delivery"])
 def test_both_clients_have_the_same_calls_with_the_same_defaults(name: str) -> None:
     def calls(kind: type) -> dict[str, list[tuple[str, object]]]:
         return {

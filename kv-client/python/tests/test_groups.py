@@ -1,49 +1,21 @@
 """The parts of consumers, elections and snapshots that the shared driver does not reach, against one real node."""
 
 import asyncio
-import os
-import subprocess
-import tempfile
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
 import kv_client as kv
-from fakes import LIMITS, PATIENT, eventually
-from kv_client._consumer import admin, partition
-
-HOST = f"127.73.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
-"""Differs between concurrent runs."""
-ADDRESS = f"{HOST}:17001"
+from fakes import ADDRESS, LIMITS, PATIENT, eventually
+from kv_client._consumer import admin, member, partition
 
 
-@pytest.fixture(scope="module")
-def client() -> Iterator[kv.Client]:
-    made = kv.Client(ADDRESS, **LIMITS)
-
-    def is_ready() -> bool:
-        with suppress(kv.KvError):
-            return made.put("ready", "", timeout=1) > 0
-        return False
-
-    program = Path(os.environ["KV_SPEC"]).with_name("kv-node")
-    flags = ["--bootstrap", f"--listen={ADDRESS}", f"--http-listen={HOST}:17101", "--memory-budget=512MiB"]
-    with (
-        tempfile.TemporaryDirectory() as data,
-        subprocess.Popen([program, f"--data-dir={data}", *flags], env={}) as node,
-    ):
-        try:
-            eventually(is_ready)
-            yield made
-        finally:
-            made.close()
-            node.kill()
+@pytest.fixture
+def client(real: kv.Client) -> kv.Client:
+    return real
 
 
-def join(client: kv.Client, name: str) -> kv.Consumer:
+def join(client: kv.Keyspace, name: str) -> kv.Consumer:
     return client.consumer(name, prefix=f"{name}/", partitions=1, ttl=PATIENT, owner="tester")
 
 
@@ -74,6 +46,63 @@ def test_changes_are_redelivered_until_they_commit_with_the_callers_writes(clien
         client.put("atomic/a", "3")
         assert receive(consumer, b"3").is_held
     assert list(consumer) == []
+
+
+def test_a_released_delivery_returns_after_a_pause_and_counts_its_attempts(
+    client: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def backoff(attempt: int) -> float:
+        pauses.append(attempt)
+        return 0 if len(pauses) < 3 else 100 * PATIENT
+
+    pauses: list[int] = []
+    monkeypatch.setattr(partition, "redelivery_backoff", backoff)
+    with join(client, "attempts") as consumer:
+        client.put("attempts/a", "1")
+        assert [receive(consumer, b"1").attempt for _ in range(2)] == [1, 2]
+        third = receive(consumer, b"1")
+        assert third.attempt == 3
+        third.transaction(lambda _: None)
+        client.put("attempts/a", "2")
+        assert receive(consumer, b"2").attempt == 1
+        eventually(lambda: pauses == [1, 2, 1])
+        assert consumer.receive(0) is None
+    # Leaving has ended the pause, and released the partition.
+    with join(client, "attempts") as consumer:
+        assert receive(consumer, b"2").attempt == 1
+
+
+def test_a_member_works_only_under_the_definition_that_it_joined(
+    client: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def rows() -> list[kv.Entry]:
+        return [entry for entry in client.scan("consumer:{stale}") if not entry.key.endswith((b"members", b"reader:0"))]
+
+    def recreate(definition: str) -> None:
+        """One batch, as the deletion and the creation appear to a member that was suspended."""
+        with client.watch(prefix=definition.partition(" ")[2]) as watch:
+            created = [kv.Put("consumer:{stale}", definition), kv.Put("consumer:{stale}:part:0", watch.position)]
+        claims = [kv.Delete(entry.key) for entry in client.scan("consumer:{stale}:members:")]
+        client.batch(created + claims)
+
+    monkeypatch.setattr(member, "RETRY_BACKOFF", 0.01)
+    with join(client, "stale") as consumer:
+        client.put("stale/a", "1")
+        held = receive(consumer, b"1")
+        recreate("1 invoices/")
+        created = rows()[:2]
+        with pytest.raises(kv.KvError, match="was reset"):
+            held.acknowledge()
+        client.put("stale/a", "2")
+        for _ in range(3):
+            with pytest.raises(kv.KvError, match="created again with another prefix") as raised:
+                consumer.receive(PATIENT)
+            assert raised.value.reason == "REFUSED"
+        eventually(lambda: rows() == created)
+        recreate("1 stale/")
+        eventually(lambda: list(client.scan("consumer:{stale}:reader:0:")))
+        client.put("stale/a", "3")
+        assert receive(consumer, b"3").acknowledge()
 
 
 def test_an_async_loop_redelivers_unacknowledged_events(client: kv.Client) -> None:

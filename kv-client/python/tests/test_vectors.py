@@ -1,20 +1,25 @@
 """The pure parts decide as those of the Rust client do (kv-client/spec/vectors)."""
 
 import json
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from kv_client import Entry, Event
+import pytest
+
+from kv_client import Entry, Event, InvalidRequestError, KeyPart, key, key_prefix, split_key
 from kv_client._budget import Budget
 from kv_client._connection.circuit import Circuit
 from kv_client._connection.timeouts import next_setup_timeout, next_timeout, silence_check_delay, size_allowance
 from kv_client._consumer.group import deliverable
+from kv_client._consumer.partition import redelivery_backoff
 from kv_client._failure import Failure, Silence, decode, silent
 from kv_client._generated import messages as pb
 from kv_client._glob import Glob
 from kv_client._keys import KeyRange, Layout, slot
 from kv_client._positions import Positions
 from kv_client._requests.lock import read_claims
+from kv_client._requests.scan import decode_cursor, encode_cursor
 from kv_client._retry import decide
 from kv_client._session import Lane, Write
 
@@ -110,6 +115,50 @@ def test_consumers_receive_the_same_keys() -> None:
     for case in cases("consumers"):
         events = deliverable([Event(key.encode(), None, 1) for key in case["commit"]])
         assert [event.key.decode() for event in events] == case["delivered"]
+
+
+def test_released_deliveries_return_after_the_same_pauses() -> None:
+    for case in cases("redelivery"):
+        assert round(redelivery_backoff(case["attempt"]) * 1000) == case["delay_ms"]
+
+
+def test_cursors_have_the_same_text() -> None:
+    for case in cases("cursors"):
+        if case["bytes"] is None:
+            with pytest.raises(InvalidRequestError, match="cursor"):
+                decode_cursor(case["text"])
+        else:
+            assert decode_cursor(case["text"]).hex() == case["bytes"]
+            assert encode_cursor(bytes.fromhex(case["bytes"])) == case["text"]
+
+
+def key_part(part: dict[str, str]) -> KeyPart:
+    if "time" in part:
+        return datetime.fromisoformat(part["time"])
+    return int(part["integer"]) if "integer" in part else part["string"]
+
+
+def test_ordered_keys_are_built_and_split_the_same() -> None:
+    for case in cases("ordered_keys"):
+        if "parts" not in case and case["split"] is None:
+            with pytest.raises(InvalidRequestError):
+                split_key(bytes.fromhex(case["bytes"]))
+        elif "parts" not in case:
+            assert split_key(bytes.fromhex(case["bytes"])) == case["split"]
+        elif case["key"] is None:
+            # Python itself refuses some of the times.
+            with pytest.raises(ValueError, match=r"parts|year"):
+                key(*map(key_part, case["parts"]))
+        else:
+            parts = list(map(key_part, case["parts"]))
+            assert (key(*parts), key_prefix(*parts)) == (case["key"], case["key"] + "/")
+            assert split_key(case["key"]) == split_key(case["key"].encode()) == case["split"]
+
+
+@pytest.mark.parametrize("part", [True, 1.0, b"a", None, "\ud800", datetime(2030, 1, 4), datetime(2030, 1, 4).date()])
+def test_an_ordered_key_refuses_other_parts(part: Any) -> None:  # noqa: ANN401 - as an untyped caller passes it
+    with pytest.raises(InvalidRequestError, match="parts"):
+        key("a", part)
 
 
 def test_positions_are_stored_the_same() -> None:

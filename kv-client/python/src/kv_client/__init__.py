@@ -31,11 +31,13 @@ from .data import (
     Entry,
     Event,
     Incremented,
+    KeyPart,
     KeyspaceInfo,
     KeyspaceKind,
     Leader,
     LockMode,
     Operation,
+    Page,
     Put,
     RangeDeleted,
     Read,
@@ -61,6 +63,7 @@ from .errors import (
     UnreachableError,
 )
 from .hooks import Hook, RequestInfo
+from .ordered_keys import key, key_prefix, split_key
 
 __version__ = "0.1.1"
 VERSION = __version__
@@ -99,6 +102,7 @@ __all__ = [
     "Hook",
     "Incremented",
     "InvalidRequestError",
+    "KeyPart",
     "Keyspace",
     "KeyspaceInfo",
     "KeyspaceKind",
@@ -113,6 +117,7 @@ __all__ = [
     "Operation",
     "OutOfBoundsError",
     "Outcome",
+    "Page",
     "PartialDeleteError",
     "PermissionDeniedError",
     "PositionCollectedError",
@@ -130,4 +135,7 @@ __all__ = [
     "Watch",
     "Written",
     "__version__",
+    "key",
+    "key_prefix",
+    "split_key",
 ]

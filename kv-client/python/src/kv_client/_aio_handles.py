@@ -45,13 +45,13 @@ class AsyncTransaction(TransactionBase):
         return await self._run.get(key)
 
     async def scan(
-        self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", limit: int | None = None
+        self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", limit: int | None = None, reverse: bool = False
     ) -> list[Entry]:
         """Reads up to 4,000 keys in order. A concurrent insert into the range is a conflict (no phantoms).
 
-        In a hash keyspace, the range must be within one hash tag.
+        In a hash keyspace, the range must be within one hash tag, and `reverse` is not possible.
         """
-        return await self._run.scan((prefix, start, end), limit)
+        return await self._run.scan((prefix, start, end), limit, reverse)
 
 
 async def call_function[T](function: Callable[[AsyncTransaction], Awaitable[T]], one: Run) -> T:
@@ -186,7 +186,8 @@ class AsyncDelivery(DeliveryBase):
     ) -> Written:
         """Acknowledges the changes, atomically with the operations, which therefore take effect exactly once.
 
-        If a condition fails, nothing is written or acknowledged, and the caller may try again.
+        If a condition fails, nothing is written or acknowledged, and the caller may try again. A batch has at most 64
+        adds, fewer than a delivery may have changes, so sum the adds to each key.
         """
         return await self._pending.acknowledge(operations, when, self._scope, self._scope.core.deadline(timeout))
 
@@ -218,6 +219,7 @@ class AsyncConsumer(ConsumerBase):
         """Returns the next delivery, or None on timeout or after `leave`. Concurrent callers get different partitions.
 
         Raises if a partition cannot be read; the member continues. After PositionCollectedError, reset the group.
+        If the group was created again with another definition, the reason is REFUSED: leave it and join again.
         """
         pending = await self._consuming.receive(timeout)
         return None if pending is None else AsyncDelivery(self, pending)

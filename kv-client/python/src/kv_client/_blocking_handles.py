@@ -42,12 +42,14 @@ class Transaction(TransactionBase):
         """Reads a key. Reads are repeatable and see the transaction's own writes, which have version 0."""
         return run(self._run.get(key))
 
-    def scan(self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", limit: int | None = None) -> list[Entry]:
+    def scan(
+        self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", limit: int | None = None, reverse: bool = False
+    ) -> list[Entry]:
         """Reads up to 4,000 keys in order. A concurrent insert into the range is a conflict (no phantoms).
 
-        In a hash keyspace, the range must be within one hash tag.
+        In a hash keyspace, the range must be within one hash tag, and `reverse` is not possible.
         """
-        return run(self._run.scan((prefix, start, end), limit))
+        return run(self._run.scan((prefix, start, end), limit, reverse))
 
 
 async def call_function[T](function: Callable[[Transaction], T], one: Run) -> T:
@@ -168,7 +170,8 @@ class Delivery(DeliveryBase):
     ) -> Written:
         """Acknowledges the changes, atomically with the operations, which therefore take effect exactly once.
 
-        If a condition fails, nothing is written or acknowledged, and the caller may try again.
+        If a condition fails, nothing is written or acknowledged, and the caller may try again. A batch has at most 64
+        adds, fewer than a delivery may have changes, so sum the adds to each key.
         """
         return run(self._pending.acknowledge(operations, when, self._scope, self._scope.core.deadline(timeout)))
 
@@ -198,6 +201,7 @@ class Consumer(ConsumerBase):
         """Returns the next delivery, or None on timeout or after `leave`. Concurrent callers get different partitions.
 
         Raises if a partition cannot be read; the member continues. After PositionCollectedError, reset the group.
+        If the group was created again with another definition, the reason is REFUSED: leave it and join again.
         """
         pending = run(self._consuming.receive(timeout))
         return None if pending is None else Delivery(self, pending)

@@ -40,8 +40,10 @@ class Deadline(NamedTuple):
     def at_most(self, seconds: float) -> Deadline:
         return min(self, Deadline(monotonic() + seconds, seconds))
 
-    def exceeded(self, why: str, outcome: Outcome = Outcome.NOT_APPLIED) -> DeadlineExceededError:
-        return DeadlineExceededError(f"timed out after {self.timeout:g} s, {why}", outcome=outcome)
+    def exceeded(self, why: str, outcome: Outcome = Outcome.NOT_APPLIED, obstacle: str = "") -> DeadlineExceededError:
+        error = DeadlineExceededError(f"timed out after {self.timeout:g} s, {why}", outcome=outcome)
+        error._deadline, error._obstacle = self.at, obstacle
+        return error
 
 
 def timeout_ms(until: float) -> int:

@@ -32,6 +32,12 @@ REACH_PAUSE = 0.05
 USER_CHANGED = "the write may have been applied, and is not repeated because the new token may name another user"
 
 
+class KeyspaceReplacedError(KvError):
+    """The name of a request's keyspace now belongs to another keyspace than the one that its scope is bound to."""
+
+    reason = "REFUSED"
+
+
 class Kind(Enum):
     """What a request does."""
 
@@ -77,6 +83,8 @@ class Request:
         header: pb.RequestHeader = getattr(self.call, name).header
         if self._scope.wire_name:
             header.keyspace = self._scope.wire_name
+        if (identity := self._scope.identity) and identity.generation is not None:
+            header.keyspace_identity.id, header.keyspace_identity.generation = identity.id, identity.generation
         hooks = self._scope.core.options.hooks
         keyspace = self._scope.routes.keyspace
         observation = Observation(hooks, name, keyspace, header) if hooks else None
@@ -162,6 +170,9 @@ class Request:
         """None in a hole."""
         if routes is None:
             return None
+        if (identity := self._scope.identity) and identity.precedes(routes.identity):
+            why = f'keyspace "{self._scope.routes.keyspace}" was deleted and created again, or recovered'
+            raise KeyspaceReplacedError(why, outcome=self._outcome)
         if self.position is not None:
             return routes.at(self.position)
         first = routes.of(self._keys[0])
@@ -232,7 +243,9 @@ class Request:
             self._avoid = self._address() if goes_elsewhere else ""
             self._turn += 1
             await scope.pause(min(least + window * random.random(), deadline.remaining()))
-            if step is Step.REFRESH:
+            # A node that knows another keyspace than the header's says NOT_READY.
+            names_identity = scope.identity is not None and scope.identity.generation is not None
+            if step is Step.REFRESH or (names_identity and failure.reason == "NOT_READY"):
                 # If the refresh fails, keep using the cached routes, unless the keyspace was deleted.
                 routes = await scope.routes.refresh(scope.wait, scope.core.attempt_until(deadline))
                 is_shard_gone = failure.reason == "SHARD_NOT_FOUND"
@@ -241,7 +254,8 @@ class Request:
         deadline = self._limit()
         if step is Step.TOO_LATE or not deadline.remaining():
             why = "" if deadline is self._deadline else f"; {NOT_RESENT}"
-            raise deadline.exceeded(f"in {counted(attempts)}: {self._troubles}{why}", self._outcome)
+            obstacle = self._troubles.obstacle() if self._troubles else ""
+            raise deadline.exceeded(f"in {counted(attempts)}: {self._troubles}{why}", self._outcome, obstacle)
 
     def _learn(self, failure: Failure) -> None:
         if failure.hint is not None:
@@ -270,7 +284,8 @@ async def known_routes(scope: Scope, deadline: Deadline) -> Routes:
         if step is Step.FAIL:
             raise routes.error()
         if step is Step.TOO_LATE:
-            raise deadline.exceeded(f"in {counted(attempts)}: {routes.message}")
+            obstacle = "" if routes.is_delay() else routes.message
+            raise deadline.exceeded(f"in {counted(attempts)}: {routes.message}", obstacle=obstacle)
         await scope.pause(min(least + window * random.random(), deadline.remaining()))
 
 

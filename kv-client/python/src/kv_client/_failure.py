@@ -76,6 +76,10 @@ class Failure:
     fields: tuple[str, ...] = ()
     """Those at fault."""
 
+    def is_delay(self) -> bool:
+        """Whether the attempt only ran out of time, or waited for other transactions."""
+        return self.silence is Silence.TIMED_OUT or self.reason in ("DEADLINE_EXCEEDED", "LOCKED", "YIELDED")
+
     def error(self, outcome: Outcome = Outcome.NOT_APPLIED) -> KvError:
         """As the caller is told, with the outcome of all attempts."""
         if self.silence is not None:
@@ -98,6 +102,7 @@ def unsupported(feature: str) -> Failure:
     return Failure(f"the node does not support {feature}: upgrade the cluster to feature level 14", "REFUSED")
 
 
+INTERNAL_ROWS_UNSUPPORTED = Failure("the node cannot omit internal rows: upgrade all nodes", "REFUSED")
 CLOSED = silent(Silence.CLOSED, "the client is closed")
 
 # How releases before feature level 24 reject an add, which they decode as an empty operation.
@@ -159,6 +164,10 @@ class Troubles:
             nodes.setdefault(failure.message, []).append(address)
         named = ((", ".join(filter(None, addresses)), message) for message, addresses in nodes.items())
         return "; ".join(f"{addresses}: {message}" if addresses else message for addresses, message in named)
+
+    def obstacle(self) -> str:
+        """The text, unless all failures were mere delays."""
+        return "" if all(failure.is_delay() for failure in self._last.values()) else str(self)
 
     def cause(self) -> Failure:
         """What the best informed node says, or who does not answer."""

@@ -24,6 +24,18 @@ class Replica(NamedTuple):
     voter: bool
 
 
+class Identity(NamedTuple):
+    """Distinguishes a keyspace from the others that have had its name. Older nodes report no generation."""
+
+    id: int
+    generation: int | None = None
+
+    def precedes(self, other: Identity) -> bool:
+        if self.generation is not None and other.generation is not None and self.generation < other.generation:
+            return True
+        return self.id < other.id
+
+
 class Route:
     """Where one shard is served. Its leader is 0 if it is not known."""
 
@@ -42,8 +54,9 @@ class Route:
 class Routes:
     """Those of one keyspace at one moment. They may have holes."""
 
-    def __init__(self, layout: Layout, shards: Iterable[Route]) -> None:
+    def __init__(self, layout: Layout, generation: int | None, shards: Iterable[Route]) -> None:
         self.layout = layout
+        self.identity = Identity(layout.keyspace_id, generation)
         self.shards = sorted(shards, key=lambda route: route.range.start)
         self.addresses = list(dict.fromkeys(replica.address for route in self.shards for replica in route.replicas))
         self._starts = [route.range.start for route in self.shards]
@@ -63,7 +76,8 @@ class Routes:
         """From an answer; None if it is damaged. What is known to be newer than the node's catalog stays."""
         known = before._by_id if before else {}
         layout = Layout(answer.keyspace_id, answer.hashed)
-        received = Routes(layout, (Route(route, known.get(route.shard_id)) for route in answer.shards))
+        generation = answer.generation if answer.HasField("generation") else None
+        received = Routes(layout, generation, (Route(route, known.get(route.shard_id)) for route in answer.shards))
         if any(route.range.is_empty() for route in received.shards):
             return None
         if any(left.displaces(right) for left, right in pairwise(received.shards)):
@@ -74,7 +88,7 @@ class Routes:
         for route in (*received.shards, *known.values()):
             if not any(route.displaces(other) for other in kept):
                 kept.append(route)
-        return Routes(layout, kept)
+        return Routes(layout, generation, kept)
 
     def merged(self, received: pb.ShardRoute) -> Routes:
         """With what a node said.
@@ -91,4 +105,5 @@ class Routes:
         if known and known.epoch == new.epoch and known.replicas == new.replicas:
             known.leader = new.leader
             return self
-        return Routes(self.layout, [new, *(route for route in self.shards if not new.displaces(route))])
+        others = (route for route in self.shards if not new.displaces(route))
+        return Routes(self.layout, self.identity.generation, [new, *others])

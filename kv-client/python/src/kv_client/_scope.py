@@ -7,22 +7,28 @@ from time import monotonic
 from ._core import Core
 from ._fan_out import Demand, FanOut
 from ._route_cache import RouteCache
+from ._routes import Identity
 from ._waiting import ASYNCIO, Wait
 
 
 class Scope:
     """See the module."""
 
-    def __init__(self, core: Core, routes: RouteCache, wait: Wait) -> None:
+    def __init__(self, core: Core, routes: RouteCache, wait: Wait, identity: Identity | None = None) -> None:
         self.core = core
         self.routes = routes
         self.wait = wait
+        self.identity = identity
+        """The only keyspace that may serve requests. Without one, they follow the name."""
         # A shard's own keyspace needs no name, which keeps the common requests short.
         self.wire_name = "" if routes.keyspace == "default" else routes.keyspace
 
     def behind(self) -> Scope:
         """The same, for what runs in the background."""
-        return Scope(self.core, self.routes, ASYNCIO)
+        return Scope(self.core, self.routes, ASYNCIO, self.identity)
+
+    def bound_to(self, identity: Identity) -> Scope:
+        return Scope(self.core, self.routes, self.wait, identity)
 
     def check_open(self) -> None:
         if self.core.closed.value:

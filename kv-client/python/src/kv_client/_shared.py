@@ -19,7 +19,7 @@ from ._requests.transaction import Run
 from ._requests.watch import Watching
 from ._scope import Scope
 from ._waiting import ASYNCIO, BLOCKING
-from .data import Condition, Data, Delete, Event, HasId, Put, Seconds
+from .data import Add, Condition, Data, Delete, Event, HasId, Put, Seconds
 from .hooks import Hook
 
 
@@ -102,13 +102,43 @@ class TransactionBase:
     def __init__(self, run: Run) -> None:
         self._run = run
 
-    def put(self, key: Data, value: Data, *, ttl: Seconds | None = None, lease: HasId | int | None = None) -> None:
-        """Writes a key, if the transaction commits."""
-        self._run.write(Put(key, value, ttl=ttl, lease=lease))
+    def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Seconds | None = None,
+        lease: HasId | int | None = None,
+        keep_ttl: bool = False,
+    ) -> None:
+        """Writes a key, if the transaction commits. `keep_ttl` reads the key, and keeps its expiry time or lease."""
+        write = self._run.put_keeping_ttl if keep_ttl else self._run.write
+        write(Put(key, value, ttl=ttl, lease=lease))
 
     def delete(self, key: Data) -> None:
         """Deletes a key, if the transaction commits."""
         self._run.write(Delete(key))
+
+    def add(
+        self,
+        key: Data,
+        delta: int,
+        *,
+        min: int | None = None,  # noqa: A002 - as in `Add`
+        max: int | None = None,  # noqa: A002
+        ttl: Seconds | None = None,
+        lease: HasId | int | None = None,
+    ) -> None:
+        """Adds to a counter at the commit, as `Add` does, without a read or a conflict. At most 64 times.
+
+        A violated bound ends the transaction with OutOfBoundsError. The transaction cannot put or delete the same key,
+        or read it afterwards.
+        """
+        self._run.write(Add(key, delta, min=min, max=max, ttl=ttl, lease=lease))
+
+    def require(self, condition: Condition) -> None:
+        """Commits only if a condition, such as a lock's `guard`, holds. Otherwise the transaction ends as REFUSED."""
+        self._run.require(condition)
 
     @property
     def version(self) -> int | None:
@@ -249,12 +279,17 @@ class DeliveryBase:
         return self._pending.partition
 
     @property
+    def attempt(self) -> int:
+        """Counts this member's deliveries from the partition's current position, from 1."""
+        return self._pending.attempt
+
+    @property
     def is_held(self) -> bool:
         """Whether this member still holds the partition, as far as this process knows."""
         return self._pending.lock.lasts()
 
     def release(self) -> None:
-        """Has the changes redelivered unless they were acknowledged. Garbage collection does the same."""
+        """Has the changes redelivered after a pause, unless they were acknowledged. Garbage collection does too."""
         if not self._scope.core.closed.value:
             self._pending.release()
 

@@ -15,7 +15,7 @@ from ._requests import keyspaces, reads, writes
 from ._requests import lease as leases
 from ._requests import lock as locks
 from ._requests.delete_range import delete_range
-from ._requests.scan import PAGE_SIZE, Scan, count
+from ._requests.scan import PAGE_LIMIT, PAGE_SIZE, Scan, count, read_page
 from ._requests.transaction import transact
 from ._requests.watch import Watching, start_of
 from ._shared import ClientBase, KeyspaceBase
@@ -34,6 +34,7 @@ from .data import (
     KeyspaceKind,
     LockMode,
     Operation,
+    Page,
     RangeDeleted,
     Read,
     Seconds,
@@ -81,6 +82,7 @@ class Keyspace(KeyspaceBase):
         page_size: int = PAGE_SIZE,
         keys_only: bool = False,
         reverse: bool = False,
+        user_keys_only: bool = False,
         read: Read = "linearizable",
         timeout: Seconds | None = None,
     ) -> Iterator[Entry]:
@@ -90,15 +92,41 @@ class Keyspace(KeyspaceBase):
         and by key within a slot. `reverse` returns keys in descending order, and needs a range keyspace.
 
         `pattern` keeps only the keys that match a glob with `*`, `?`, `[a-z]`, `[^a]` and backslash escapes.
+        `user_keys_only` omits the internal rows of leases, locks, consumer groups and replication.
         """
         self._begin(timeout)
-        scan = Scan((prefix, start, end), limit, page_size, keys_only, read, reverse, pattern=pattern)
+        bounds = prefix, start, end
+        scan = Scan(bounds, limit, page_size, keys_only, read, reverse, pattern=pattern, user_keys_only=user_keys_only)
 
         def entries() -> Iterator[Entry]:
             while not scan.is_over:
                 yield from run(scan.page(*self._begin(timeout)))
 
         return entries()
+
+    def scan_page(
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data = b"",
+        end: Data = b"",
+        pattern: Data = b"",
+        limit: int = PAGE_LIMIT,
+        cursor: str | None = None,
+        keys_only: bool = False,
+        reverse: bool = False,
+        user_keys_only: bool = False,
+        read: Read = "linearizable",
+        timeout: Seconds | None = None,
+    ) -> Page:
+        """Reads the first `limit` entries of a scan, up to 10,000, or those after the `cursor` of an earlier page.
+
+        A cursor is valid only with the same bounds and options. Only the last page is short, and it may be empty.
+        """
+        scope, deadline = self._begin(timeout)
+        bounds = prefix, start, end
+        scan = Scan(bounds, None, PAGE_SIZE, keys_only, read, reverse, pattern=pattern, user_keys_only=user_keys_only)
+        return run(read_page(scope, scan, limit, cursor, deadline))
 
     def count(
         self,
@@ -107,11 +135,12 @@ class Keyspace(KeyspaceBase):
         start: Data = b"",
         end: Data = b"",
         pattern: Data = b"",
+        user_keys_only: bool = False,
         read: Read = "linearizable",
         timeout: Seconds | None = None,
     ) -> int:
         """Counts the keys that `scan` would return, without fetching them. The timeout applies to each page."""
-        return run(count(self._scope(), (prefix, start, end), pattern, read, timeout))
+        return run(count(self._scope(), (prefix, start, end), pattern, user_keys_only, read, timeout))
 
     def put(
         self,

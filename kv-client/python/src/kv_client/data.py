@@ -4,13 +4,16 @@ Not here: validation and conversion to protobuf (arguments).
 """
 
 from dataclasses import KW_ONLY, dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Literal, NamedTuple, Protocol, TypeAlias
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
 """A key or a value. Text is stored as UTF-8."""
 
 Seconds: TypeAlias = float | timedelta
+
+KeyPart: TypeAlias = str | int | datetime
+"""A part of an ordered key."""
 
 
 class Entry(NamedTuple):
@@ -24,6 +27,15 @@ class Entry(NamedTuple):
     def text(self) -> str:
         """The value as UTF-8."""
         return self.value.decode()
+
+
+@dataclass(frozen=True)
+class Page:
+    """The result of `scan_page`."""
+
+    entries: list[Entry]
+    cursor: str | None
+    """Continues the same scan in any process and language, and is safe in a URL. None after the last page."""
 
 
 @dataclass(frozen=True)

@@ -40,10 +40,15 @@ class InvalidRequestError(KvError, ValueError):
     reason = "INVALID_REQUEST"
 
 
-class DeadlineExceededError(KvError):
+class DeadlineExceededError(KvError, TimeoutError):
     """The deadline passed, or left too little time for another attempt."""
 
     reason = "DEADLINE_EXCEEDED"
+
+    _deadline: float | None = None
+    """Tells a transaction its own deadline from that of another call in its function."""
+    _obstacle = ""
+    """What failed besides time, such as an unreachable node."""
 
 
 class UnreachableError(KvError):
@@ -96,14 +101,14 @@ class PartialDeleteError(KvError):
 
 
 class OutOfBoundsError(KvError):
-    """The sum of an `Add` would have been outside its bounds, so the batch wrote nothing."""
+    """The sum of an `Add` would have been outside its bounds, so the batch or transaction wrote nothing."""
 
     reason = "OUT_OF_BOUNDS"
 
     key = b""
     """The key of the first such add."""
     operation = 0
-    """The add's index among the operations of the batch."""
+    """The add's index among the operations of the batch, or among the adds of the transaction."""
     current = 0
     """The counter's value before this add."""
 

@@ -702,7 +702,7 @@ class TransactResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., succeeded: _Optional[bool] = ..., commit_timestamp: _Optional[int] = ..., deleted: _Optional[int] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("header", "start", "end", "prefix", "page_size", "cursor", "keys_only", "read", "pattern", "reverse", "count_only", "page_bytes", "route_key")
+    __slots__ = ("header", "start", "end", "prefix", "page_size", "cursor", "keys_only", "read", "pattern", "reverse", "count_only", "page_bytes", "route_key", "user_keys_only")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
@@ -716,6 +716,7 @@ class ScanRequest(_message.Message):
     COUNT_ONLY_FIELD_NUMBER: _ClassVar[int]
     PAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
     ROUTE_KEY_FIELD_NUMBER: _ClassVar[int]
+    USER_KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
     header: RequestHeader
     start: bytes
     end: bytes
@@ -729,10 +730,11 @@ class ScanRequest(_message.Message):
     count_only: bool
     page_bytes: int
     route_key: bytes
-    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., page_size: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_only: _Optional[bool] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ..., pattern: _Optional[bytes] = ..., reverse: _Optional[bool] = ..., count_only: _Optional[bool] = ..., page_bytes: _Optional[int] = ..., route_key: _Optional[bytes] = ...) -> None: ...
+    user_keys_only: bool
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., page_size: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_only: _Optional[bool] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ..., pattern: _Optional[bytes] = ..., reverse: _Optional[bool] = ..., count_only: _Optional[bool] = ..., page_bytes: _Optional[int] = ..., route_key: _Optional[bytes] = ..., user_keys_only: _Optional[bool] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
-    __slots__ = ("header", "entries", "cursor", "count", "reverse", "examined", "covered")
+    __slots__ = ("header", "entries", "cursor", "count", "reverse", "examined", "covered", "user_keys_only")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     CURSOR_FIELD_NUMBER: _ClassVar[int]
@@ -740,6 +742,7 @@ class ScanResponse(_message.Message):
     REVERSE_FIELD_NUMBER: _ClassVar[int]
     EXAMINED_FIELD_NUMBER: _ClassVar[int]
     COVERED_FIELD_NUMBER: _ClassVar[int]
+    USER_KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     entries: _containers.RepeatedCompositeFieldContainer[KeyValue]
     cursor: bytes
@@ -747,7 +750,8 @@ class ScanResponse(_message.Message):
     reverse: bool
     examined: int
     covered: ScannedRange
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., cursor: _Optional[bytes] = ..., count: _Optional[int] = ..., reverse: _Optional[bool] = ..., examined: _Optional[int] = ..., covered: _Optional[_Union[ScannedRange, _Mapping]] = ...) -> None: ...
+    user_keys_only: bool
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., cursor: _Optional[bytes] = ..., count: _Optional[int] = ..., reverse: _Optional[bool] = ..., examined: _Optional[int] = ..., covered: _Optional[_Union[ScannedRange, _Mapping]] = ..., user_keys_only: _Optional[bool] = ...) -> None: ...
 
 class ScannedRange(_message.Message):
     __slots__ = ("start", "end")
@@ -1235,7 +1239,7 @@ class DeleteKeyspaceResponse(_message.Message):
     def __init__(self, keyspace: _Optional[_Union[Keyspace, _Mapping]] = ...) -> None: ...
 
 class Keyspace(_message.Message):
-    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage", "etcd", "is_redis_copy", "fast_failover", "former_voters")
+    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage", "etcd", "is_redis_copy", "fast_failover", "former_voters", "is_retention_for_consumers")
     KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -1256,6 +1260,7 @@ class Keyspace(_message.Message):
     IS_REDIS_COPY_FIELD_NUMBER: _ClassVar[int]
     FAST_FAILOVER_FIELD_NUMBER: _ClassVar[int]
     FORMER_VOTERS_FIELD_NUMBER: _ClassVar[int]
+    IS_RETENTION_FOR_CONSUMERS_FIELD_NUMBER: _ClassVar[int]
     keyspace_id: int
     name: str
     kind: KeyspaceKind
@@ -1276,7 +1281,8 @@ class Keyspace(_message.Message):
     is_redis_copy: bool
     fast_failover: bool
     former_voters: _containers.RepeatedCompositeFieldContainer[VoterSet]
-    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ..., etcd: _Optional[_Union[EtcdKeyspace, _Mapping]] = ..., is_redis_copy: _Optional[bool] = ..., fast_failover: _Optional[bool] = ..., former_voters: _Optional[_Iterable[_Union[VoterSet, _Mapping]]] = ...) -> None: ...
+    is_retention_for_consumers: bool
+    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ..., etcd: _Optional[_Union[EtcdKeyspace, _Mapping]] = ..., is_redis_copy: _Optional[bool] = ..., fast_failover: _Optional[bool] = ..., former_voters: _Optional[_Iterable[_Union[VoterSet, _Mapping]]] = ..., is_retention_for_consumers: _Optional[bool] = ...) -> None: ...
 
 class KeyspaceListing(_message.Message):
     __slots__ = ("keyspace", "shards")

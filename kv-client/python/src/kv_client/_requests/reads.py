@@ -23,7 +23,7 @@ def reading(read: Read, options: pb.ReadOptions) -> Kind:
     return Kind.READ_ANYWHERE if arguments.read(read, options) else Kind.READ
 
 
-async def _get(scope: Scope, key: Data, read: Read, deadline: Deadline, reserve: int = 0) -> pb.KeyValue | None:
+async def row(scope: Scope, key: Data, read: Read, deadline: Deadline, reserve: int = 0) -> pb.KeyValue | None:
     encoded = arguments.key(key)
     request = Request(scope, deadline, (encoded,))
     call = request.call.get
@@ -34,13 +34,13 @@ async def _get(scope: Scope, key: Data, read: Read, deadline: Deadline, reserve:
     return answer.entry if answer.HasField("entry") else None
 
 
-async def get(scope: Scope, key: Data, read: Read, deadline: Deadline, reserve: int = 0) -> Entry | None:
-    found = await _get(scope, key, read, deadline, reserve)
+async def get(scope: Scope, key: Data, read: Read, deadline: Deadline) -> Entry | None:
+    found = await row(scope, key, read, deadline)
     return None if found is None else arguments.entry(found)
 
 
 async def time_to_live(scope: Scope, key: Data, read: Read, deadline: Deadline) -> float | None:
-    found = await _get(scope, key, read, deadline)
+    found = await row(scope, key, read, deadline)
     if found is None:
         return None
     return found.ttl_ms / 1000 if found.HasField("ttl_ms") else math.inf

@@ -1,10 +1,13 @@
 """Serializable transactions with optimistic concurrency control.
 
 A transaction records its reads and buffers its writes. It commits by sending the writes as one batch, conditional on
-the reads being unchanged. On a conflict, the function runs again until the deadline.
+the reads being unchanged. On a conflict, the function runs again until the deadline. Adds and required conditions
+join that batch without a read.
 
 Invariants: nothing is written unless all reads are valid at commit; an error from the caller's function is propagated
-only if its reads were consistent.
+only if its reads were consistent, and so is a violated bound or a failed required condition.
+
+Not here: the buffered writes (write_set).
 """
 
 import random
@@ -16,12 +19,13 @@ from .. import _arguments as arguments
 from .._core import Deadline
 from .._execute import Kind, Request, known_routes
 from .._generated import messages as pb
-from .._keys import KeyRange
+from .._keys import KeyRange, Layout
 from .._scope import Scope
-from ..data import Data, Delete, Entry, Put, Read
-from ..errors import InvalidRequestError, KvError, Outcome
+from ..data import Add, Condition, Data, Delete, Entry, Put, Read
+from ..errors import DeadlineExceededError, InvalidRequestError, KvError, Outcome, OutOfBoundsError
 from . import reads, writes
 from .scan import PAGE_SIZE, Scan
+from .write_set import WriteSet
 
 PAUSE_MAX = 0.1
 """Before a transaction runs again; it begins with a hundredth of that."""
@@ -44,47 +48,68 @@ class Run:
         """If not 0, the keys that it is likely to need are held for it."""
         self._scope = scope
         self._read: Read = "linearizable"
-        self._ahead: dict[bytes, Entry | None] = {}
-        self._reads: dict[bytes, Entry | None] = {}
+        self._ahead: dict[bytes, pb.KeyValue | None] = {}
+        self._reads: dict[bytes, pb.KeyValue | None] = {}
         """As they were found first."""
         self._ranges: list[KeyRange] = []
         """Of which all keys were read."""
         self._requests = 0
         """That read all this, each at one moment."""
-        self._writes: dict[bytes, pb.WriteOperation] = {}
+        self._writes = WriteSet()
 
     def _check_running(self) -> None:
         if self.is_over:
             raise arguments.invalid("transaction", "has ended: use it only within its function")
 
-    def write(self, given: Put | Delete) -> None:
+    def write(self, given: Put | Delete | Add) -> None:
         self._check_running()
+        self._writes.record(arguments.operation(given))
+
+    def put_keeping_ttl(self, given: Put) -> None:
+        """The key is read at the commit, unless the run has read it by then."""
+        self._check_running()
+        if given.ttl is not None or given.lease is not None:
+            raise arguments.invalid("keep_ttl", "cannot be combined with a ttl or a lease")
         operation = arguments.operation(given)
-        self._writes[operation.put.key or operation.delete.key] = operation
+        self._writes.record_keeping_ttl(operation, self._reads.get(operation.put.key))
+
+    def require(self, given: Condition) -> None:
+        self._check_running()
+        self._writes.required.append(arguments.condition(given))
 
     def _was_read(self, key: bytes) -> bool:
         return key in self._reads or any(keys.holds(key) for keys in self._ranges)
 
     def _seen(self, key: bytes) -> Entry | None:
-        if (written := self._writes.get(key)) is not None:
+        if (written := self._writes.by_key.get(key)) is not None:
             return Entry(key, written.put.value, 0) if written.HasField("put") else None
-        return self._reads.get(key)
+        return self._found(key)
+
+    def _found(self, key: bytes) -> Entry | None:
+        row = self._reads.get(key)
+        return None if row is None else arguments.entry(row)
 
     async def get(self, given: Data) -> Entry | None:
         self._check_running()
         key = arguments.key(given)
-        if key not in self._writes and not self._was_read(key):
-            if key in self._ahead:
-                found = self._ahead.pop(key)
-            else:
-                found = await reads.get(self._scope, key, self._read, self.deadline)
-            self._requests += 1
-            # Another task of the function may have read it meanwhile.
-            if not self._was_read(key):
-                self._reads[key] = found
+        self._writes.check_not_added(key)
+        if key not in self._writes.by_key:
+            await self._load(key)
         return self._seen(key)
 
-    async def scan(self, bounds: tuple[Data, Data, Data], limit: int | None) -> list[Entry]:
+    async def _load(self, key: bytes) -> None:
+        if self._was_read(key):
+            return
+        if key in self._ahead:
+            found = self._ahead.pop(key)
+        else:
+            found = await reads.row(self._scope, key, self._read, self.deadline)
+        self._requests += 1
+        # Another task of the function may have read it meanwhile.
+        if not self._was_read(key):
+            self._reads[key] = found
+
+    async def scan(self, bounds: tuple[Data, Data, Data], limit: int | None, reverse: bool) -> list[Entry]:
         self._check_running()
         most = SCANNED_MAX + 1 if limit is None else min(arguments.number(limit, "limit"), SCANNED_MAX + 1)
         keys = arguments.bounds(*bounds)
@@ -92,17 +117,16 @@ class Run:
             return []
         if keys.is_empty():
             raise arguments.invalid("end", "must come after start")
-        if (await known_routes(self._scope, self.deadline)).layout.encode_range(keys) is None:
-            why = "in a hash keyspace, a transaction can scan only one hash tag, such as the prefix `{user1}:`"
-            raise arguments.invalid("prefix", f"{why}; otherwise use a snapshot or a range keyspace")
+        self._writes.check_none_added(keys)
+        await self._check_layout(keys, reverse)
         # Some of what is found may be deleted by the transaction itself.
-        wanted = most + sum(keys.holds(key) and self._seen(key) is None for key in self._writes)
-        scan = Scan(bounds, page_size=min(wanted, PAGE_SIZE), read=self._read)
+        wanted = most + sum(keys.holds(key) and self._seen(key) is None for key in self._writes.by_key)
+        scan = Scan(bounds, page_size=min(wanted, PAGE_SIZE), read=self._read, reverse=reverse)
         scan.asked.header.reserve = self.reserve
-        found: list[Entry] = []
+        found: list[pb.KeyValue] = []
         pages = 0
         while not scan.is_over and len(found) < wanted:
-            found += await scan.page(self._scope, self.deadline)
+            found += await scan.rows(self._scope, self.deadline)
             pages += 1
             # A key that was found missing stays so for this run, which then does not commit.
             found = [entry for entry in found if self._reads.get(entry.key) or not self._was_read(entry.key)]
@@ -113,12 +137,23 @@ class Run:
         self._requests += pages
         if len(found) >= wanted:
             del found[wanted:]
-            keys = KeyRange(keys.start, found[-1].key + b"\0")
+            last = found[-1].key
+            keys = KeyRange(last, keys.end) if reverse else KeyRange(keys.start, last + b"\0")
         for entry in found:
             self._reads.setdefault(entry.key, entry)
         self._went_by(keys)
-        within = sorted(filter(keys.holds, {*self._reads, *self._writes}))
+        within = sorted(filter(keys.holds, {*self._reads, *self._writes.by_key}), reverse=bool(reverse))
         return [entry for entry in map(self._seen, within) if entry is not None][:limit]
+
+    async def _check_layout(self, keys: KeyRange, reverse: bool) -> None:
+        scope = self._scope
+        refusal = _scan_refusal((await known_routes(scope, self.deadline)).layout, keys, reverse)
+        if refusal is not None:
+            # The cached routes may belong to a deleted keyspace of another kind.
+            await scope.routes.refresh(scope.wait, scope.core.attempt_until(self.deadline))
+            refusal = _scan_refusal((await known_routes(scope, self.deadline)).layout, keys, reverse)
+        if refusal is not None:
+            raise refusal
 
     def _went_by(self, read: KeyRange) -> None:
         """Makes one of ranges that touch each other."""
@@ -132,20 +167,49 @@ class Run:
 
     def _conditions(self) -> list[pb.Condition]:
         conditions = [
-            pb.Condition(key=key, commit_timestamp=found.version) if found else pb.Condition(key=key, exists=False)
+            pb.Condition(key=key, commit_timestamp=found.commit_timestamp)
+            if found
+            else pb.Condition(key=key, exists=False)
             for key, found in sorted(self._reads.items())
         ]
         return conditions + [pb.Condition(key=start, no_others_before=end) for start, end in self._ranges]
 
     async def commit(self) -> bool:
         """False if something that was read has changed."""
-        if not self._writes:
+        if self._writes.is_empty():
             self.version = 0 if await self.holds() else None
         else:
-            operations = [self._writes[key] for key in sorted(self._writes)]
-            written = await writes.write(self._scope, self._conditions(), operations, self.deadline, self.reserve)
-            self.version = written.version if written else None
+            self.version = await self._send_batch()
         return self.version is not None
+
+    async def _send_batch(self) -> int | None:
+        """Returns the version, or None after a conflict."""
+        for key in self._writes.inheriting.copy():
+            await self._load(key)
+            self._writes.inherit_ttl(key, self._reads.get(key))
+        required = self._writes.required
+        # A range condition exempts the keys that other conditions name, so these need a read condition of their own.
+        for condition in required:
+            if self._was_read(condition.key):
+                self._reads.setdefault(condition.key, None)
+        unchanged, operations = self._conditions(), self._writes.operations()
+        refusal: KvError
+        try:
+            written = await writes.write(self._scope, unchanged + required, operations, self.deadline, self.reserve)
+        except OutOfBoundsError as error:
+            error.operation -= len(self._writes.by_key)
+            refusal = error
+        else:
+            if written.failed_condition is None:
+                return written.version if operations else 0
+            if written.failed_condition < len(unchanged):
+                return None
+            name = writes.quoted(required[written.failed_condition - len(unchanged)].key)
+            refusal = KvError(f"a required condition on key {name} does not hold", reason="REFUSED")
+        # Across shards, the node may report the refusal although a read has changed too.
+        if unchanged and not await self._holds_by_logs():
+            return None
+        raise refusal
 
     async def holds(self) -> bool:
         """Whether all that was read was so at one moment. What one request read was, and so was a snapshot."""
@@ -162,7 +226,7 @@ class Run:
             if error.reason not in ("CROSS_SHARD", "INVALID_REQUEST"):
                 raise
             now, is_at_once = await reads.get_many(self._scope, keys, "linearizable", self.deadline), False
-        if now != [self._reads[key] for key in keys]:
+        if now != [self._found(key) for key in keys]:
             return False
         # A key that has the same version twice had it all the while. One that was missing twice may have come and gone.
         return is_at_once or None not in now or await self._holds_by_logs()
@@ -172,7 +236,7 @@ class Run:
             return (await writes.write(self._scope, self._conditions(), [], self.deadline, self.reserve)).applied
         except KvError as error:
             # Of more than a request may ask it is not known: the next run reads a snapshot.
-            if isinstance(error, InvalidRequestError) and not self._writes:
+            if isinstance(error, InvalidRequestError) and self._writes.is_empty():
                 return False
             error.outcome = Outcome.NOT_APPLIED
             raise
@@ -180,12 +244,15 @@ class Run:
     async def follow(self, last: Run) -> None:
         """After a run that only read, this one gets a snapshot. After others it waits for its turn, and reads ahead."""
         scope, advice = self._scope, self.deadline.at_most(ADVICE_SECONDS)
-        if not last._writes:
+        if last._writes.is_empty():
             # Where no snapshot can be had now, it tries as before.
             with suppress(KvError):
-                self._read = await reads.snapshot(scope, self.deadline.remaining(), advice)
+                # The run is not validated, and the timestamp means nothing in another keyspace of this name.
+                bound = scope.bound_to((await known_routes(scope, advice)).identity)
+                self._read = await reads.snapshot(bound, self.deadline.remaining(), advice)
+                self._scope = bound
             return
-        touched = {*last._reads, *last._writes}
+        touched = {*last._reads, *last._writes.by_key}
         keys = sorted(key for key in touched if not any(read.holds(key) for read in last._ranges))
         # A range is named by its first key, whichever keys it holds by then.
         firsts = [read.start or b"\0" for read in last._ranges]
@@ -193,7 +260,7 @@ class Run:
             return
         reserve = self.reserve = secrets.randbits(64) | 1
         await _turn(scope, reserve, sorted({*keys, *firsts}), advice)
-        found = await scope.each(keys, lambda scope, key: reads.get(scope, key, "linearizable", self.deadline, reserve))
+        found = await scope.each(keys, lambda scope, key: reads.row(scope, key, "linearizable", self.deadline, reserve))
         self._ahead = dict(zip(keys, found, strict=True))
 
     def end_turn(self) -> None:
@@ -201,6 +268,15 @@ class Run:
         if self.reserve:
             ending = _turn(self._scope.behind(), self.reserve, [], core.deadline(ADVICE_SECONDS))
             core.background.spawn(ending, is_errand=True)
+
+
+def _scan_refusal(layout: Layout, keys: KeyRange, reverse: bool) -> InvalidRequestError | None:
+    if reverse and layout.hashed:
+        return arguments.invalid("reverse", "needs a range keyspace")
+    if layout.encode_range(keys) is None:
+        why = "in a hash keyspace, a transaction can scan only one hash tag, such as the prefix `{user1}:`"
+        return arguments.invalid("prefix", f"{why}; otherwise use a snapshot or a range keyspace")
+    return None
 
 
 async def _turn(scope: Scope, reserve: int, keys: list[bytes], deadline: Deadline) -> None:
@@ -217,20 +293,24 @@ async def _turn(scope: Scope, reserve: int, keys: list[bytes], deadline: Deadlin
 
 
 async def transact[T](scope: Scope, function: Callable[[Run], Awaitable[T]], deadline: Deadline) -> T:
-    last, runs = None, 0
+    last, conflicts = None, 0
     while True:
         run = Run(scope, deadline)
-        runs += 1
         try:
             if last is not None:
                 await run.follow(last)
             if ended := await _once(run, function):
                 return ended[0]
+        except DeadlineExceededError as error:
+            if conflicts and error._deadline == deadline.at and error.outcome is Outcome.NOT_APPLIED:
+                raise _contended(conflicts, deadline, error._obstacle) from error
+            raise
         finally:
             run.end_turn()
-        pause = min(PAUSE_MAX / 100 * (1 << min(runs, 8)), PAUSE_MAX) * random.random()
+        conflicts += 1
+        pause = min(PAUSE_MAX / 100 * (1 << min(conflicts, 8)), PAUSE_MAX) * random.random()
         if deadline.remaining() <= pause:
-            raise deadline.exceeded(f"in {runs} runs of the transaction: each conflicted with concurrent writes")
+            raise _contended(conflicts, deadline)
         if not run.reserve:
             await scope.pause(pause)
         last = run
@@ -256,6 +336,15 @@ async def _once[T](run: Run, function: Callable[[Run], Awaitable[T]]) -> tuple[T
     if not run.deadline.remaining():
         raise too_slow(run)
     return (result,) if await run.commit() else None
+
+
+def _contended(conflicts: int, deadline: Deadline, obstacle: str = "") -> DeadlineExceededError:
+    runs = "1 run" if conflicts == 1 else f"{conflicts} runs"
+    what = (
+        f"the transaction conflicted with concurrent writes in {runs} and did not commit within {deadline.timeout:g} s"
+    )
+    cause = f"; its last request failed: {obstacle}" if obstacle else ""
+    return DeadlineExceededError(f"{what}: reduce contention on its keys, or use add for counters{cause}")
 
 
 def too_slow(run: Run) -> KvError:

@@ -91,10 +91,15 @@ async def write(
     return _written(answer, answer.failed_condition, tuple(answer.values))
 
 
+def quoted(key: bytes) -> str:
+    """A key for an error message."""
+    return json.dumps(key.decode(errors="replace"), ensure_ascii=False)
+
+
 def _out_of_bounds(violation: pb.BoundViolation, add: pb.AddOperation) -> OutOfBoundsError:
     is_low = add.HasField("min") and violation.current + add.delta < add.min
     bound = f"minimum is {add.min}" if is_low else f"maximum is {add.max}"
-    key = json.dumps(violation.key.decode(errors="replace"), ensure_ascii=False)
+    key = quoted(violation.key)
     error = OutOfBoundsError(f"cannot add {add.delta} to key {key}: it holds {violation.current}, and the {bound}")
     error.key = violation.key
     error.operation = violation.operation
