@@ -91,8 +91,13 @@ const own: Record<string, (steered: Steered, m: Message) => Promise<object | und
     get: async ({ transaction }, m) => ({ entry: entry(await transaction.get(bytes(m.key))) }),
     scan: async ({ transaction }, m) =>
         entries(await transaction.scan({ ...bounds(m), limit: m.limit, reverse: m.reverse })),
-    put: ({ transaction }, m) =>
-        void transaction.put(bytes(m.key), bytes(m.value), { ...lifetime(m), keepTtl: m.keep_ttl }),
+    async put({ transaction }, m) {
+        if (m.keep_ttl) {
+            // The command must have read the key when it responds, whereas `put` leaves that to the commit.
+            await transaction.get(bytes(m.key));
+        }
+        return void transaction.put(bytes(m.key), bytes(m.value), { ...lifetime(m), keepTtl: m.keep_ttl });
+    },
     add: ({ transaction }, m) =>
         void transaction.add(bytes(m.key), BigInt(m.delta), {
             min: integer(m.min),
