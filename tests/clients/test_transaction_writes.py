@@ -152,9 +152,9 @@ class KeptTtl(unittest.TestCase):
             for key in (scanned, read, unread, rewritten, permanent, absent):
                 txn.call("put", key=key, value="new", keep_ttl=True)
             if state == "running":
-                kv.call("expire", key=unread, ttl_ms=3 * HOUR_MS)
+                kv.call("expire", key=read, ttl_ms=3 * HOUR_MS)
             self.assertEqual(txn.call("end")["state"], state)
-        for key, hours in ((scanned, 1), (read, 1), (unread, 3), (rewritten, 1), (permanent, None), (absent, None)):
+        for key, hours in ((scanned, 1), (read, 3), (unread, 1), (rewritten, 1), (permanent, None), (absent, None)):
             ttl_ms = kv.call("time_to_live", key=key)["ttl_ms"]
             self.assertEqual((kv.value(key), ttl_ms and round(ttl_ms / HOUR_MS)), ("new", hours), key)
 
