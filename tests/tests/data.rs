@@ -16,5 +16,6 @@ mod retention;
 mod routing;
 mod snapshot_release;
 mod transactions;
+mod user_keys;
 mod watch;
 mod watch_lineage;

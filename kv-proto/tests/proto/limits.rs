@@ -58,6 +58,7 @@ fn the_largest_page_fits_the_message_limit_of_clients() {
             count: None,
             reverse: true,
             examined: u32::MAX,
+            user_keys_only: true,
             covered: Some(Box::new(pb::ScannedRange { start: bound.clone(), end: bound })),
         };
         assert!(alone(pb::pipeline_reply::Response::Scan(page)) <= ANSWER_BYTES_MAX);

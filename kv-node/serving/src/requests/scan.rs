@@ -2,6 +2,7 @@
 //!
 //! A count reads the same pages as a listing, without values, and returns their lengths.
 
+mod user_keys;
 pub mod cursor;
 pub mod page;
 pub mod ranges;
@@ -19,11 +20,12 @@ use kv_proto::keys::Layout;
 use kv_proto::levels::{FIRST, RANGE_CALLS};
 use kv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PATTERN_BYTES_MAX, VALUE_BYTES_MAX};
 use kv_proto::pb::v1::{ReadOptions, ScanRequest, ScanResponse, ScanStreamRequest};
-use kv_proto::redis_rows::Sort;
+use kv_proto::redis_rows::{Sort, holds_redis_rows};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::{DataError, ReadKeys};
 use tokio::time::Instant;
 
+use self::user_keys::UserKeyFilter;
 use super::{
     AccessCheck, AccessError, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes,
 };
@@ -83,7 +85,8 @@ impl Kind for ScanRequest {
         self.read.as_ref()
     }
 
-    /// Older nodes also ignore a pattern and `page_bytes`, but clients apply the first, and the second is a hint.
+    /// Older nodes also ignore a pattern, which clients apply, `page_bytes`, which is a hint, and `user_keys_only`, which
+    /// their response does not confirm.
     fn level(&self) -> u32 {
         if self.reverse || self.count_only { RANGE_CALLS } else { FIRST }
     }
@@ -186,9 +189,18 @@ pub(super) async fn read(
         None => Some(shard.range.end().clone())
             .filter(|end| !bounds.ends_before(end) && call.routing().holds_more(&call.space, end)),
     };
-    let response =
-        ScanResponse { examined: page.examined, covered, ..page::response(page.entries, next, bounds, call.header()) };
+    let response = ScanResponse {
+        examined: page.examined,
+        covered,
+        user_keys_only: scan.user_keys_only,
+        ..page::response(page.entries, next, bounds, call.header())
+    };
     Ok(if scan.count_only { page::counted(response) } else { response })
+}
+
+fn user_key_filter(call: &Call<'_>) -> Result<UserKeyFilter, ServiceError> {
+    let holds_redis_rows = call.catalog.keyspace_by_id(call.space.id).is_some_and(holds_redis_rows);
+    Ok(UserKeyFilter { space: call.space, holds_redis_rows, cipher: call.shared.cipher_for(&call.space)? })
 }
 
 async fn read_page(
@@ -203,6 +215,7 @@ async fn read_page(
     if let Some(rest) = rest.as_ref().filter(|_| owner != 0) {
         call.contention.reservations.hold_range(rest, owner);
     }
+    let filter = scan.user_keys_only.then(|| user_key_filter(call)).transpose()?;
     let mut priority = None;
     loop {
         let (view, at) = call.view(scan.read.as_ref(), among).await?;
@@ -227,10 +240,13 @@ async fn read_page(
         let clock = call.shared.clock.clone();
         let view = if is_bulk_page(scan, at) || is_sweep(scan) { view.without_caching() } else { view };
         let (view, _cancel_on_drop) = view.cancellable();
-        match call
-            .blocking(ReadKind::Scan, job.bytes_max + call.value_bytes_max(), move || job.run(&view, &clock))
-            .await?
-        {
+        let bytes_max = job.bytes_max + call.value_bytes_max();
+        let filter = filter.clone();
+        let read = move || match filter {
+            Some(filter) => filter.run(&job, &view, &clock),
+            None => job.run(&view, &clock),
+        };
+        match call.blocking(ReadKind::Scan, bytes_max, read).await? {
             Err(DataError::Locked(transactions)) => call.released(&transactions, &mut priority).await?,
             page => return Ok((page.map_err(|error| call.failed(error, at))?, at)),
         }

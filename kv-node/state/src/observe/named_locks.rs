@@ -50,7 +50,7 @@ impl NamedLockWaits {
     pub fn scanned(&self, scan: &ScanRequest, page: &ScanResponse) {
         let is_queue = scan.prefix.starts_with(LOCK_PREFIX.as_bytes()) && scan.prefix.ends_with(b"}:");
         let is_whole = scan.cursor.is_empty() && page.cursor.is_empty() && scan.pattern.is_empty() && !scan.keys_only;
-        if is_queue && is_whole {
+        if is_queue && is_whole && !scan.user_keys_only {
             for token in self.granted(page) {
                 self.seconds.observe(Duration::from_millis(now_ms().saturating_sub(token.millis())).as_secs_f64());
             }

@@ -88,6 +88,9 @@ inputs! {
         cursor: String,
         #[serde(default)]
         keys_only: bool,
+        /// Omit the internal rows of leases, locks, consumer groups and replication.
+        #[serde(default)]
+        user_keys_only: bool,
         /// Return the keys in descending order. Requires a range keyspace.
         #[serde(default)]
         reverse: bool,
@@ -286,6 +289,16 @@ async fn delete_key(call: Arc<Call>, input: Delete) -> RestResult<Deletions> {
     Ok(Deletions { deleted: vec![Deletion { key: KeyView::of(&key), existed, version: version.to_string() }] })
 }
 
+/// Fails if the scan asks for users' keys only, and a node of an older release has ignored that.
+pub(super) fn check_filtered(scan: &pb::ScanRequest, page: &pb::ScanResponse) -> Result<(), ServiceError> {
+    if page.user_keys_only || !scan.user_keys_only {
+        return Ok(());
+    }
+    let node = page.header.map_or(0, |header| header.node_id);
+    let why = format!("node {node} cannot omit internal rows: upgrade it, or leave out user_keys_only");
+    Err(ServiceError::Refused { why, force: String::new() })
+}
+
 /// Returns the entries after `cursor`, continuing across shard boundaries, and the next cursor.
 pub(crate) async fn page(
     call: &Call,
@@ -298,6 +311,7 @@ pub(crate) async fn page(
     let mut bytes = 0;
     for _ in 0..SCANS_MAX {
         let page = call.read(keyspace, |header| pb::ScanRequest { header, ..scan.clone() }).await?;
+        check_filtered(&scan, &page)?;
         bytes += page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum::<usize>();
         (scan.cursor, scan.page_size) = (page.cursor, scan.page_size - page.entries.len() as i32);
         entries.extend(page.entries);
@@ -316,6 +330,7 @@ async fn scan_keys(call: Arc<Call>, input: Scan) -> RestResult<LazyDocument<Page
         pattern: input.pattern.into(),
         page_size: input.limit.unwrap_or(100).try_into().unwrap_or(i32::MAX),
         keys_only: input.keys_only,
+        user_keys_only: input.user_keys_only,
         reverse: input.reverse,
         read: fields::consistency(input.consistency)?,
         ..Default::default()

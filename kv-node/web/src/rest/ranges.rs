@@ -14,6 +14,7 @@ use kv_view::redis_commands::{self, DELETE_KEYS_MAX};
 
 use super::counters::redis_integer;
 use super::fields;
+use super::keys::check_filtered;
 use super::route::{Kind, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
 use crate::problem::invalid;
@@ -40,6 +41,9 @@ inputs! {
         /// Count only keys that match this glob pattern, such as user:*:name.
         #[serde(default)]
         pattern: String,
+        /// Do not count the internal rows of leases, locks, consumer groups and replication.
+        #[serde(default)]
+        user_keys_only: bool,
         /// linearizable (the default), lease, stale, stale:MAX_AGE or snapshot:VERSION.
         consistency: Option<String>,
     }
@@ -107,7 +111,7 @@ async fn count_keys(call: Arc<Call>, input: Count) -> RestResult<KeyCount> {
     let Some(scan) = key_scan(call.holds_redis_rows(&input.keyspace), prefix, start, end)? else {
         return Ok(KeyCount { count: 0 });
     };
-    let scan = pb::ScanRequest { pattern: input.pattern.into(), read, ..scan };
+    let scan = pb::ScanRequest { pattern: input.pattern.into(), user_keys_only: input.user_keys_only, read, ..scan };
     Ok(KeyCount { count: count(&call, &input.keyspace, scan).await? })
 }
 
@@ -115,6 +119,7 @@ async fn count(call: &Call, keyspace: &str, mut scan: pb::ScanRequest) -> RestRe
     let mut count = 0;
     loop {
         let page = call.read(keyspace, |header| pb::ScanRequest { header, count_only: true, ..scan.clone() }).await?;
+        check_filtered(&scan, &page)?;
         count += page.count.unwrap_or(page.entries.len() as u64);
         if page.cursor.is_empty() {
             return Ok(count);

@@ -76,6 +76,16 @@ pub struct Page {
     pub examined: u32,
 }
 
+impl Page {
+    /// Keeps only the entries with these indexes, which ascend.
+    pub(super) fn keep(self, indexes: &[usize]) -> Self {
+        let kept_at = |index: usize| indexes.binary_search(&index).ok();
+        let entries = self.entries.into_iter().enumerate().filter_map(|(index, entry)| kept_at(index).and(Some(entry)));
+        let leases = self.leases.into_iter().filter_map(|(index, until)| Some((kept_at(index)?, until)));
+        Self { entries: entries.collect(), leases: leases.collect(), ..self }
+    }
+}
+
 impl Job {
     /// Reads the page. Remaining TTLs are measured by `clock`.
     pub fn run(&self, view: &ReadView, clock: &Clock) -> Result<Page, DataError> {
