@@ -25,6 +25,21 @@ impl Positions {
         self.0.is_empty()
     }
 
+    /// Returns whether every key of `range` has a position.
+    #[must_use]
+    pub fn covers(&self, range: &KeyRange) -> bool {
+        let mut next = range.start();
+        for (own, _) in &self.0 {
+            if own.contains(next) {
+                if own.end().is_empty() || !range.contains(own.end()) {
+                    return true;
+                }
+                next = own.end();
+            }
+        }
+        false
+    }
+
     /// Sets the position of `range`, replacing any earlier positions of its keys.
     pub fn reach(&mut self, range: &KeyRange, timestamp: Timestamp) {
         // Both shortcuts keep a position of thousands of shards from taking quadratic time.
@@ -103,6 +118,10 @@ mod tests {
                 }
                 prop_assert_eq!(&places(&positions), &expected);
                 prop_assert!(positions.0.is_sorted_by(|(one, _), (next, _)| one.end() <= next.start() && !one.end().is_empty()));
+            }
+            for (first, last) in (1u8..=10).flat_map(|first| (first..=10).map(move |last| (first, last))) {
+                let has_places = expected[usize::from(first) - 1..usize::from(last)].iter().all(|place| *place > 0);
+                prop_assert_eq!(positions.covers(&KeyRange::new(vec![first], vec![last + 1]).unwrap()), has_places);
             }
             prop_assert_eq!(Positions::from_pb(&positions.to_pb()), Some(positions));
         }

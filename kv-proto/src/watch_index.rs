@@ -1,6 +1,7 @@
 //! An index from a changed key to the watches that match it. Does no I/O.
 //!
-//! Invariants: the cost of a lookup does not grow with the number of watches on other keys or prefixes.
+//! Invariants: the cost of a lookup does not grow with the number of watches on other keys or prefixes, nor on
+//! ranges whose bounds have another common prefix.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -29,62 +30,106 @@ impl KeySelector {
     }
 }
 
-type Ids = Vec<u64>;
+/// Watch ids by key or prefix. Each list is sorted, so that removing one of thousands takes no search through them.
+#[derive(Debug, Default)]
+struct IdTable(HashMap<Bytes, Vec<u64>>);
+
+impl IdTable {
+    fn add(&mut self, key: Bytes, id: u64) {
+        let ids = self.0.entry(key).or_default();
+        ids.insert(ids.partition_point(|known| *known < id), id);
+    }
+
+    fn remove(&mut self, key: &[u8], id: u64) {
+        let Some(ids) = self.0.get_mut(key) else { return };
+        if let Ok(index) = ids.binary_search(&id) {
+            ids.remove(index);
+        }
+        if ids.is_empty() {
+            self.0.remove(key);
+        }
+    }
+
+    fn get(&self, key: &[u8]) -> impl Iterator<Item = u64> {
+        self.0.get(key).into_iter().flatten().copied()
+    }
+}
+
+/// Watch ids by prefix. The prefixes are grouped by length, so that a key needs one lookup per length.
+#[derive(Debug, Default)]
+struct PrefixTable(BTreeMap<usize, IdTable>);
+
+impl PrefixTable {
+    fn add(&mut self, prefix: Bytes, id: u64) {
+        self.0.entry(prefix.len()).or_default().add(prefix, id);
+    }
+
+    fn remove(&mut self, prefix: &[u8], id: u64) {
+        if let Some(table) = self.0.get_mut(&prefix.len()) {
+            table.remove(prefix, id);
+            if table.0.is_empty() {
+                self.0.remove(&prefix.len());
+            }
+        }
+    }
+
+    fn find(&self, key: &[u8], mut found: impl FnMut(u64)) {
+        for (length, table) in &self.0 {
+            let Some(prefix) = key.get(..*length) else { break };
+            table.get(prefix).for_each(&mut found);
+        }
+    }
+}
+
+/// Returns a prefix of every key in a range.
+fn common_prefix(start: &Bytes, end: &Bytes) -> Bytes {
+    start.slice(..start.iter().zip(end).take_while(|(one, other)| one == other).count())
+}
 
 /// Watch ids by key, prefix and range.
 #[derive(Debug, Default)]
 pub struct Index {
-    keys: HashMap<Bytes, Ids>,
-    /// Grouped by length, so that a key needs one lookup per length.
-    prefixes: BTreeMap<usize, HashMap<Bytes, Ids>>,
-    ranges: Vec<(u64, KeySelector)>,
-}
-
-fn leave(ids: &mut HashMap<Bytes, Ids>, of: &Bytes, id: u64) {
-    if let Some(own) = ids.get_mut(of) {
-        own.retain(|known| *known != id);
-        if own.is_empty() {
-            ids.remove(of);
-        }
-    }
+    keys: IdTable,
+    prefixes: PrefixTable,
+    ranges: BTreeMap<u64, KeySelector>,
+    /// The ids of `ranges`, by the common prefix of their bounds.
+    range_prefixes: PrefixTable,
 }
 
 impl Index {
     /// Adds a watch.
     pub fn add(&mut self, id: u64, selector: &KeySelector) {
         match selector {
-            KeySelector::Key(key) => self.keys.entry(key.clone()).or_default().push(id),
-            KeySelector::Prefix(prefix) => {
-                self.prefixes.entry(prefix.len()).or_default().entry(prefix.clone()).or_default().push(id);
+            KeySelector::Key(key) => self.keys.add(key.clone(), id),
+            KeySelector::Prefix(prefix) => self.prefixes.add(prefix.clone(), id),
+            KeySelector::Range(start, end) => {
+                self.ranges.insert(id, selector.clone());
+                self.range_prefixes.add(common_prefix(start, end), id);
             }
-            KeySelector::Range(..) => self.ranges.push((id, selector.clone())),
         }
     }
 
     /// Removes a watch that was added with this selector.
     pub fn remove(&mut self, id: u64, selector: &KeySelector) {
         match selector {
-            KeySelector::Key(key) => leave(&mut self.keys, key, id),
-            KeySelector::Prefix(prefix) => {
-                if let Some(own) = self.prefixes.get_mut(&prefix.len()) {
-                    leave(own, prefix, id);
-                    if own.is_empty() {
-                        self.prefixes.remove(&prefix.len());
-                    }
-                }
+            KeySelector::Key(key) => self.keys.remove(key, id),
+            KeySelector::Prefix(prefix) => self.prefixes.remove(prefix, id),
+            KeySelector::Range(start, end) => {
+                self.ranges.remove(&id);
+                self.range_prefixes.remove(&common_prefix(start, end), id);
             }
-            KeySelector::Range(..) => self.ranges.retain(|(known, _)| *known != id),
         }
     }
 
     /// Calls `found` with the id of every watch that matches `key`.
     pub fn find(&self, key: &[u8], mut found: impl FnMut(u64)) {
-        self.keys.get(key).into_iter().flatten().for_each(|id| found(*id));
-        for (length, prefixes) in &self.prefixes {
-            let Some(prefix) = key.get(..*length) else { break };
-            prefixes.get(prefix).into_iter().flatten().for_each(|id| found(*id));
-        }
-        self.ranges.iter().filter(|(_, selector)| selector.takes(key)).for_each(|(id, _)| found(*id));
+        self.keys.get(key).for_each(&mut found);
+        self.prefixes.find(key, &mut found);
+        self.range_prefixes.find(key, |id| {
+            if self.ranges.get(&id).is_some_and(|selector| selector.takes(key)) {
+                found(id);
+            }
+        });
     }
 }
 
@@ -126,7 +171,8 @@ mod tests {
                 prop_assert_eq!(found.into_iter().collect::<BTreeSet<_>>(), expected);
             }
             all.iter().for_each(|(id, (selector, _))| index.remove(*id, selector));
-            prop_assert!(index.keys.is_empty() && index.prefixes.is_empty() && index.ranges.is_empty());
+            let Index { keys, prefixes, ranges, range_prefixes } = index;
+            prop_assert!(keys.0.is_empty() && prefixes.0.is_empty() && ranges.is_empty() && range_prefixes.0.is_empty());
         }
     }
 }

@@ -9,6 +9,8 @@ mod long_waits;
 
 mod moved_keys;
 
+mod shared_stream;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

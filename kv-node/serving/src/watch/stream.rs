@@ -11,6 +11,7 @@ use futures::{Stream, StreamExt as _};
 use kv_node_base::panics;
 use kv_node_base::refusals::refused;
 use kv_node_state::errors::overloaded;
+use kv_node_state::router::Space;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
@@ -44,6 +45,9 @@ use crate::serve::Requester;
 
 /// Maximum number of watches on a client's stream. Only memory limits those that another node relays with credit.
 const WATCHES_MAX: usize = 16_384;
+
+const PARTIAL_POSITION: &str = "covers only some of the watched keys: send all parts of a position that a watch of the \
+                                same keys has reached, or reset the consumer";
 
 /// The active watches of a stream, by id. Removing an entry cancels its watch. The watches hold weak references, so they
 /// also end if the stream's future is dropped.
@@ -213,12 +217,7 @@ fn begin(
     // A node that forwards a watch has checked the position itself.
     let after = if is_relayed { after } else { marker::accept(after, shared.cluster_id(), keyspace)? };
     let after = decode_position(after).ok_or_else(|| ServiceError::invalid("start.after", "holds an empty range"))?;
-    let whole = if is_relayed { keys::keyspace_range(space.id) } else { span(&space, &selector) };
-    let from = watcher::begin(&space, &selector, known, &after);
-    let is_lost = from.is_empty() && !watcher::begin(&space, &selector, known, &Positions::default()).is_empty();
-    if is_lost || after.iter().any(|(range, _): (&KeyRange, _)| !whole.covers(range)) {
-        return Err(ServiceError::invalid("start.after", "is the position of a watch of other keys").into());
-    }
+    let from = resume_points(&space, &selector, known, &after, is_relayed)?;
     // In a hash keyspace, the encoded ranges already select the slots.
     let slots = known.filter(|_| space.layout == Layout::Range);
     let credit = (is_relayed && credit_bytes > 0).then(|| Arc::new(Credit::new(credit_bytes as usize)));
@@ -243,6 +242,27 @@ fn begin(
     };
     watcher.check()?;
     Ok(spawn(watcher, from, running)?)
+}
+
+/// Returns the ranges to watch with their positions. A client's position must cover all watched keys, or the changes of
+/// the others would never be delivered. A node that relays a watch names only the keys of one shard.
+fn resume_points(
+    space: &Space,
+    selector: &KeySelector,
+    slots: Option<Slots>,
+    after: &Positions,
+    is_relayed: bool,
+) -> Result<ResumePoints, ServiceError> {
+    let whole = if is_relayed { keys::keyspace_range(space.id) } else { span(space, selector) };
+    let from = watcher::begin(space, selector, slots, after);
+    let watched = watcher::begin(space, selector, slots, &Positions::default());
+    if (from.is_empty() && !watched.is_empty()) || after.iter().any(|(range, _)| !whole.covers(range)) {
+        return Err(ServiceError::invalid("start.after", "is the position of a watch of other keys"));
+    }
+    if !is_relayed && !after.is_empty() && !watched.iter().all(|(range, _)| after.covers(range)) {
+        return Err(ServiceError::invalid("start.after", PARTIAL_POSITION));
+    }
+    Ok(from)
 }
 
 /// Like [`Positions::from_pb`], but takes O(n log n) time even if a client's parts are unordered or overlap.
@@ -311,7 +331,51 @@ fn spawn(watcher: Watcher, from: ResumePoints, running: &ActiveWatches) -> Resul
 
 #[cfg(test)]
 mod tests {
+    use kv_node_catalog::CatalogView;
+    use kv_proto::pb::admin::v1::{Keyspace, KeyspaceKind};
+    use kv_proto::pb::v1::SlotRange;
+
     use super::*;
+
+    fn space(kind: KeyspaceKind) -> Space {
+        Space::of(&Keyspace { keyspace_id: 2, kind: kind.into(), ..Keyspace::default() }, &CatalogView::default())
+    }
+
+    fn reached(ranges: impl IntoIterator<Item = KeyRange>) -> Positions {
+        let mut positions = Positions::default();
+        ranges.into_iter().for_each(|range| positions.reach(&range, Timestamp(7)));
+        positions
+    }
+
+    #[test]
+    fn a_position_must_cover_the_watched_slots_and_may_cover_more() {
+        let space = space(KeyspaceKind::Hash);
+        let all = KeySelector::Prefix("order/".into());
+        let slots = |first, last| Slots::from_pb(SlotRange { first, last }).unwrap();
+        let range = |first, last| keys::slots_range(space.id, slots(first, last));
+        let resume = |parts: &[KeyRange], is_relayed| {
+            resume_points(&space, &all, Some(slots(0, 8191)), &reached(parts.to_vec()), is_relayed)
+        };
+        let halves = [range(0, 4095), range(4096, 8191)];
+        for complete in [&[][..], &halves, &[range(0, 8191)], &[keys::keyspace_range(space.id)]] {
+            assert!(resume(complete, false).is_ok(), "{complete:?}");
+        }
+        for partial in [&halves[..1], &halves[1..], &[range(0, 4094), range(4096, 16_383)]] {
+            assert_eq!(resume(partial, false), Err(ServiceError::invalid("start.after", PARTIAL_POSITION)));
+            assert!(resume(partial, true).is_ok(), "a relayed watch has the keys of one shard");
+        }
+    }
+
+    #[test]
+    fn the_position_of_a_longer_prefix_or_a_key_does_not_resume_a_shorter_prefix() {
+        let space = space(KeyspaceKind::Range);
+        let watched = KeySelector::Prefix("order/".into());
+        let resume = |other| resume_points(&space, &watched, None, &reached([span(&space, &other)]), false);
+        assert_eq!(resume(watched.clone()), Ok(vec![(span(&space, &watched), Timestamp(7))]));
+        for narrower in [KeySelector::Prefix("order/1".into()), KeySelector::Key("order/".into())] {
+            assert_eq!(resume(narrower), Err(ServiceError::invalid("start.after", PARTIAL_POSITION)));
+        }
+    }
 
     #[test]
     fn later_parts_of_a_position_replace_earlier_ones() {
