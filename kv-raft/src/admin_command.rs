@@ -158,6 +158,14 @@ pub struct PieceChanges {
     pub changes: Vec<CarriedChange>,
 }
 
+impl PieceChanges {
+    /// Returns a position after which no key of the piece has changed.
+    pub(crate) fn unchanged_after(&self) -> Option<u64> {
+        let complete_after = self.complete_after.iter().map(|(_, position)| *position).max()?;
+        Some(self.changes.iter().map(|change| change.position).fold(complete_after, u64::max))
+    }
+}
+
 /// A change of one key in [`PieceChanges`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CarriedChange {

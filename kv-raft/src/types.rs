@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
+use kv_proto::timestamp::Timestamp;
 
 use crate::command::{CommandBatch, Replies};
 use crate::transaction::UnresolvedTransaction;
@@ -201,6 +202,12 @@ pub struct ReplicaState {
     pub timestamps_ahead: Option<Duration>,
     /// How far back an etcd keyspace's history reaches, if its size limit has made that less than the retention.
     pub shortened_retention: Option<Duration>,
+    /// The retention that the replica has applied.
+    pub retention: Duration,
+    /// The timestamp of the last applied command.
+    pub last_commit: Timestamp,
+    /// No key has changed after this timestamp.
+    pub last_change: Timestamp,
     /// Bytes of data, estimated.
     pub data_bytes: u64,
     /// The recent load, or `None` if the replica is idle.

@@ -19,6 +19,7 @@ mod repair;
 mod surplus;
 mod copies;
 mod resize;
+pub mod retention;
 mod redis;
 mod starts;
 mod split_size;

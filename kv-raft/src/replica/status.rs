@@ -57,6 +57,8 @@ impl Replica {
             let lag_bytes = self.log_bytes_between(matched, committed);
             FollowerState { replica, node: node(&replica.0), matched, lag: last.saturating_sub(matched), lag_bytes }
         });
+        let stored = self.context.data.replica_state(self.shard).ok();
+        let last_commit = self.last_commit();
         ReplicaState {
             shard: self.shard,
             range_end: self.range().map(|(range, epoch)| (range.end().clone(), epoch)).unwrap_or_default(),
@@ -78,7 +80,10 @@ impl Replica {
             hibernated: self.is_hibernated(),
             checked: self.checks.last_index(),
             quarantined: self.is_quarantined(),
-            timestamps_ahead: self.context.clock.excess(self.last_commit()),
+            timestamps_ahead: self.context.clock.excess(last_commit),
+            retention: stored.as_ref().map_or(Duration::ZERO, |stored| stored.retention()),
+            last_commit,
+            last_change: stored.map_or(last_commit, |stored| stored.progress().last_change),
             data_bytes: 0,
             shortened_retention: None,
             load: self.load(),

@@ -15,7 +15,7 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 
 use super::apply::Core;
-use crate::admin_command::{AdminCommand, MergePiece, PieceJournal};
+use crate::admin_command::{AdminCommand, MergePiece, PieceChanges, PieceJournal};
 use crate::command::Lifetime;
 use crate::data_engine::rows::{VersionHeader, read_version, version};
 use crate::data_engine::session_clock::SessionTime;
@@ -72,6 +72,7 @@ impl Core {
         if pins.first(now).is_some_and(|pin| pin < safepoint) {
             return Ok(());
         }
+        let retention = self.replica_state().retention();
         let store = self.engine().store();
         let (extent, _) = self.engine().allot()?;
         for (key, row) in &piece.latest {
@@ -99,13 +100,17 @@ impl Core {
         progress.range = wider;
         progress.range_epoch += 1;
         (progress.last_commit, progress.safepoint, progress.pins) = (last_commit, safepoint, pins);
-        // The absorbed keys may have changed while this shard was idle.
-        progress.idle_periods = IdlePeriods::default();
         match admin.piece_journal() {
             Some(journal) => self.absorb_journal(progress, journal, batch),
             None => progress.joined_at = last_commit,
         }
-        progress.last_change = progress.last_commit;
+        // Carried journal entries count as a change, because they are collected by the timestamp that stores them.
+        let unchanged_after = admin.piece_changes().and_then(PieceChanges::unchanged_after).map(Timestamp);
+        let unchanged_after = unchanged_after.filter(|_| progress.last_commit == last_commit);
+        progress.last_change = progress.last_change.max(unchanged_after.unwrap_or(progress.last_commit));
+        // Only the time in which both shards were idle is an idle period of the merged one.
+        progress.idle_periods = IdlePeriods::default();
+        progress.idle_periods.record(progress.last_change, progress.last_commit, retention);
         Ok(())
     }
 

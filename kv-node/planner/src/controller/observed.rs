@@ -12,6 +12,7 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use kv_proto::levels::FIRST;
 use kv_proto::pb::admin::v1::{NodeStatus, ReplicaStatus, UnfitCause, Unfitness};
+use kv_proto::timestamp::Timestamp;
 use kv_raft::types::is_backlogged;
 
 use super::downtime::Downtimes;
@@ -51,6 +52,17 @@ pub struct Group {
     pub frozen: bool,
     /// Whether the shard's timestamps are far ahead of the clocks.
     pub is_ahead: bool,
+    /// Absent if the shard has no retention, or its leader runs a build up to 0.1.1.
+    pub commits: Option<Commits>,
+}
+
+/// The latest commits of a shard with a retention.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Commits {
+    /// The last commit, which is the position of a watcher that has all changes.
+    pub last: Timestamp,
+    /// No key has changed after this timestamp.
+    pub last_change: Timestamp,
 }
 
 /// The feature levels of a node.
@@ -179,6 +191,8 @@ pub struct Observed {
     pub split_refusals: BTreeMap<u64, SplitRefusal>,
     /// Adjacent shards may be merged after staying small for this long; 0 disables merges.
     pub merge_after_ms: u64,
+    /// For each shard with a retention, a commit that is at least that retention old.
+    pub aged_commits: BTreeMap<u64, Timestamp>,
     /// Whether the cluster has been stable for long enough to balance it.
     pub calm: bool,
     /// The resources of the responding nodes.
@@ -287,6 +301,10 @@ impl Observed {
             range_end: replica.range_end.clone(),
             frozen: replica.frozen,
             is_ahead: replica.timestamps_ahead_ms > 0,
+            commits: (replica.retention_ms() > 0).then_some(Commits {
+                last: Timestamp(replica.last_commit_timestamp),
+                last_change: Timestamp(replica.last_change_timestamp),
+            }),
         };
         self.groups.insert(replica.shard_id, group);
         self.bytes.insert(replica.shard_id, replica.data_bytes);

@@ -96,7 +96,7 @@ impl<'a> ClusterState<'a> {
             .then(|| "nodes or shards changed a few seconds ago".to_owned())
     }
 
-    /// Plans the actions and moves that start in this round, and returns them with a split and the leader transfers.
+    /// Plans the actions and moves that start in this round, and returns them with the steps on single shards.
     pub(super) fn new_work(&'a self, cluster: &Cluster, balances: bool) -> (Starts, Vec<Step>) {
         let mut starts = Starts::new(cluster.clone());
         let needy = self.needy_shards();
@@ -110,13 +110,14 @@ impl<'a> ClusterState<'a> {
         let mut split = self.split_largest(&mut starts);
         let mut steps = Vec::new();
         if balances {
-            self.start_merges(&mut starts);
+            let preparations = self.start_merges(&mut starts);
             let (by_load, transfers) = self.balance(&mut starts);
             if let Some(by_load) = &by_load {
                 let what = format!("splits shard {} into two halves of equal load", by_load.shard);
                 starts.descriptions.push(BalanceStep { what, why: by_load.why.clone() });
             }
             (split, steps) = (split.or(by_load), transfers);
+            steps.extend(preparations);
         }
         // A split would take the id of an action that this round starts.
         steps.extend(split.filter(|_| starts.actions.is_empty()).map(Step::AutoSplit));

@@ -6,7 +6,7 @@
 //! - only automatic splits are undone by automatic merges, and not if the result would soon be split again.
 //!
 //! Not here: executing splits and merges (`split`, `merge`), load-based splits (`balance`), the default split size
-//! (`split_size`).
+//! (`split_size`), the conditions that a retention adds (`retention`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,9 +23,10 @@ use kv_raft::replica::Replica;
 
 use super::cluster_state::ClusterState;
 use super::observed::Observed;
+use super::retention::{MergeReadiness, merge_readiness};
 use super::split_size::SplitSizes;
 use super::starts::Starts;
-use super::step::AutoSplit;
+use super::step::{AutoSplit, GroupStep, GroupStepKind, Step};
 use crate::edits::levels::of_cluster;
 use crate::edits::merges;
 use crate::placement::weight;
@@ -146,12 +147,22 @@ impl<'a> ClusterState<'a> {
         cores <= IDLE_CORES && shards.into_iter().filter_map(utilization).sum::<f64>() <= IDLE_UTILIZATION
     }
 
-    /// Starts merging the smallest eligible pairs of adjacent shards, and claims all such pairs.
-    pub(super) fn start_merges(&self, starts: &mut Starts) {
+    /// Starts merging the smallest eligible pairs of adjacent shards, and claims all such pairs. Returns the steps that
+    /// prepare later merges.
+    pub(super) fn start_merges(&self, starts: &mut Starts) -> Vec<Step> {
         let is_merge = |action: &&Action| runs(action) && action.kind() == ActionKind::Merge;
         let mut running = self.records.actions.values().filter(is_merge).count();
         let mut paired = BTreeSet::new();
+        let mut preparations = BTreeMap::new();
         for (bytes, target, source) in self.mergeable_pairs() {
+            match merge_readiness(self.records, self.observed, [target, source]) {
+                MergeReadiness::Ready => {}
+                MergeReadiness::Wait => continue,
+                MergeReadiness::NeedsCommit { shard, timestamp } => {
+                    preparations.insert(shard, GroupStepKind::Reach { timestamp });
+                    continue;
+                }
+            }
             let pair = [target.shard_id, source.shard_id];
             let is_taken = |id: &u64| paired.contains(id) || starts.claimed.contains(id);
             if pair.iter().any(is_taken) {
@@ -170,9 +181,16 @@ impl<'a> ClusterState<'a> {
             running += 1;
         }
         starts.claimed.append(&mut paired);
+        let step = |(shard, kind)| {
+            let epoch = self.records.shards.get(&shard)?.epoch;
+            let leader_node = self.observed.groups.get(&shard)?.leader_node;
+            Some(Step::Group(GroupStep { shard, epoch, leader_node, kind }))
+        };
+        let unclaimed = preparations.into_iter().filter(|(shard, _)| !starts.claimed.contains(shard));
+        unclaimed.filter_map(step).take(MERGES_AT_ONCE).collect()
     }
 
-    /// Returns the pairs that may be merged, as their size, target and source, smallest first.
+    /// Returns the pairs that are worth merging, as their size, target and source, smallest first.
     fn mergeable_pairs(&self) -> Vec<(u64, &'a Shard, &'a Shard)> {
         let Observed { now_ms, merge_after_ms, .. } = *self.observed;
         if merge_after_ms == 0 {
@@ -197,11 +215,7 @@ impl<'a> ClusterState<'a> {
             let is_due = is_small && self.are_idle([target, source]) && !self.has_oversized_rows(source);
             (is_due && is_ready(target) && is_ready(source)).then_some((bytes, target, *source))
         };
-        // A merge carries only the newest changes over, and a watcher of such a keyspace may be further behind.
-        let has_past = |shard: &Shard| {
-            self.records.keyspaces.get(&shard.keyspace_id).is_some_and(|keyspace| keyspace.retention_seconds > 0)
-        };
-        let sources = quiet.iter().filter(|source| source.joinable && !has_past(source));
+        let sources = quiet.iter().filter(|source| source.joinable);
         let mut pairs: Vec<_> = sources.filter_map(joined).collect();
         // Equal pairs are taken in key order, which leaves the fewest shards without a partner.
         pairs.sort_by_key(|(bytes, target, _)| (*bytes, target.start.clone()));

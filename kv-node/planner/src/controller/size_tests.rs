@@ -5,10 +5,12 @@
 use kv_node_catalog::records::runs;
 use kv_proto::levels::NEWEST;
 use kv_proto::pb::admin::v1::{Action, CreateKeyspaceRequest, KeyspaceKind, NodeState};
+use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::Replica;
 
 use super::costs::Load;
 use super::merge;
+use super::observed::Commits;
 use super::plan::plan;
 use super::step::Step;
 use super::world::World;
@@ -121,6 +123,59 @@ fn a_larger_split_size_causes_no_merges() {
     assert_eq!(world.round(), "");
     world.costs.sizes.insert(2, GIB / 4);
     assert!(world.round().contains("merges shards 2 and 3"));
+}
+
+/// Two mergeable shards with a retention of one hour. Shard 2 was last written three hours ago, and shard 3 just now.
+fn retained() -> World {
+    let mut world = mergeable(2, 1);
+    world.records.keyspaces.values_mut().for_each(|keyspace| keyspace.retention_seconds = HOUR_SECONDS);
+    let now = Timestamp::from_millis(world.observe().now_ms);
+    for (shard, written) in [(2, Timestamp(1)), (3, now)] {
+        world.groups.get_mut(&shard).unwrap().commits = Some(Commits { last: written, last_change: written });
+    }
+    world
+}
+
+/// Returns the minute of each no-op and of the first merge. `each_minute` runs before the controller.
+fn steps_until_merge(mut world: World, each_minute: impl Fn(&mut World, Timestamp)) -> Vec<String> {
+    let mut steps = Vec::new();
+    for minute in 1..=300 {
+        let now = Timestamp::from_millis(world.pass(60).now_ms);
+        each_minute(&mut world, now);
+        let done = world.round();
+        if done.contains("merges shards 2 and 3") {
+            steps.push(format!("{minute}: merge"));
+            break;
+        }
+        steps.extend(done.lines().map(|line| format!("{minute}: {line}")));
+    }
+    steps
+}
+
+#[test]
+fn shards_with_a_retention_are_merged_once_their_positions_have_been_fresh_for_that_long() {
+    let steps = steps_until_merge(retained(), |_, _| {});
+    let [no_op, merge] = &steps[..] else { panic!("{steps:?}") };
+    assert!(no_op.starts_with("61: shard 2 ") && no_op.ends_with("commit a no-op, which prepares a merge"), "{no_op}");
+    assert_eq!(merge, "121: merge");
+}
+
+#[test]
+fn commits_without_changes_do_not_prevent_a_merge_but_writes_do() {
+    let commit = |world: &mut World, now, is_write: bool| {
+        for commits in world.groups.values_mut().filter_map(|group| group.commits.as_mut()) {
+            *commits = Commits { last: now, last_change: if is_write { now } else { commits.last_change } };
+        }
+    };
+    assert_eq!(steps_until_merge(retained(), |world, now| commit(world, now, false)), ["62: merge"]);
+    assert_eq!(steps_until_merge(retained(), |world, now| commit(world, now, true)), [""; 0]);
+}
+
+#[test]
+fn shards_with_a_retention_are_not_merged_if_a_leader_does_not_report_its_commits() {
+    let mut world = retained();
+    world.groups.get_mut(&2).unwrap().commits = None;
+    assert_eq!(steps_until_merge(world, |_, _| {}), [""; 0]);
 }
 
 #[test]

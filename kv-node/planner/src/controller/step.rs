@@ -8,6 +8,7 @@ use std::fmt;
 use bytes::Bytes;
 use kv_node_catalog::change::Change;
 use kv_proto::pb::admin::v1::Shard;
+use kv_proto::timestamp::Timestamp;
 
 use super::observed::Group;
 
@@ -181,6 +182,11 @@ pub enum GroupStepKind {
         /// The range epoch that the aborted split was planned from.
         range_epoch: u64,
     },
+    /// Commits a no-op, so that the shard's watchers get a newer position.
+    Reach {
+        /// Nothing is committed if the last commit is at least this recent.
+        timestamp: Timestamp,
+    },
 }
 
 /// A change of the catalog that needs no check; None if it changes nothing.
@@ -225,6 +231,7 @@ impl fmt::Display for GroupStep {
             GroupStepKind::TransferLeader { replica } => write!(f, "transfer leadership to replica {replica}"),
             GroupStepKind::Split { key, child, .. } => write!(f, "split off shard {child}{}", at(key)),
             GroupStepKind::GiveUpSplit { key, .. } => write!(f, "abort the split{}", at(key)),
+            GroupStepKind::Reach { .. } => f.write_str("commit a no-op, which prepares a merge"),
         }
     }
 }

@@ -30,6 +30,7 @@ use super::merge::{MergeBoundary, follow};
 use super::observed::{Group, Levels, Observed, Reconciled, SplitRefusal};
 use super::plan::plan;
 use super::restarts::RestartTracker;
+use super::retention::CommitTracker;
 use super::step::{
     AutoSplit, GroupCheck, GroupCondition, GroupStep, GroupStepKind, Merge, MergeKind, MergeParticipant, Step,
 };
@@ -57,6 +58,7 @@ pub(super) struct World {
     /// When each shard's latest learner was added.
     pub(super) copies_started: BTreeMap<u64, u64>,
     pub(super) tracker: LoadTracker,
+    pub(super) commits: CommitTracker,
     pub(super) split_refusals: BTreeMap<u64, SplitRefusal>,
     pub(super) held: BTreeSet<(u64, u64)>,
     pub(super) damaged: BTreeSet<(u64, u64)>,
@@ -221,6 +223,7 @@ impl World {
             calm: self.calm,
             ..Observed::default()
         };
+        observed.aged_commits = self.commits.note(&self.records, &observed);
         observed.loads = self.tracker.note(&self.records, &observed, passed);
         observed
     }
@@ -324,6 +327,10 @@ impl World {
             }
             GroupStepKind::GiveUpSplit { range_epoch, .. } => {
                 group.range_epoch = group.range_epoch.max(range_epoch + 1);
+            }
+            GroupStepKind::Reach { timestamp } => {
+                let commits = group.commits.as_mut().filter(|commits| commits.last < *timestamp);
+                commits.ok_or("the shard needs no commit")?.last = Timestamp::from_millis(self.costs.seconds * 1000);
             }
             GroupStepKind::ChangeVoters { voters } => {
                 group.learners.retain(|learner| !voters.contains(learner));

@@ -1,6 +1,6 @@
 //! A merge carries the journal over, so that a watcher that is behind continues without a gap.
 
-use kv_proto::levels::MERGED_JOURNALS;
+use kv_proto::levels::{MERGED_CHANGE_BUFFERS, MERGED_JOURNALS};
 
 use super::changes::{Versions, cut_with_past, noted};
 use super::snapshots::{current, receive};
@@ -212,6 +212,32 @@ async fn a_piece_reads_a_bounded_part_of_a_long_journal() {
     let piece = MergePiece { start: KEY.to_vec(), last_commit, ..MergePiece::default() };
     let journal = engine.piece_journal(CHILD, &piece, usize::MAX).unwrap();
     assert_eq!((journal.entries.len(), journal.complete_after), (10, Timestamp::from_millis(3_100_000).0));
+}
+
+#[tokio::test]
+async fn positions_after_the_last_change_of_both_shards_stay_valid_in_the_merged_shard() {
+    let directory = tempfile::tempdir().unwrap();
+    let engine = open(directory.path());
+    engine.note_level(MERGED_CHANGE_BUFFERS).unwrap();
+    engine.set_level(MERGED_CHANGE_BUFFERS);
+    let (mut left, mut right) = halves(&engine, &mut Dice(12)).await;
+    let hour_ms = |hour: u64| hour * 3_600_000;
+    let nothing = || Command { operations: Vec::new(), ..put(b"", b"") };
+    right.commit(hour_ms(2), put(b"z", b"last"));
+    right.commit(hour_ms(4), nothing());
+    left.commit(hour_ms(6), nothing());
+    right.order(&AdminCommand::Freeze { range_epoch: right.range_epoch(&engine) }).await;
+    let piece = engine.encoded_piece(CHILD, left.range_epoch(&engine), 0).unwrap().unwrap();
+    left.order(&AdminCommand::absorbing(&piece).unwrap()).await;
+
+    let changes_after = |hour| {
+        let position = Timestamp::from_millis(hour_ms(hour));
+        let found = engine.view(SHARD).unwrap().changes_after(position, &KeyRange::all(), usize::MAX);
+        found.ok().map(|found| found.changes.len())
+    };
+    assert_eq!([1, 2, 4, 6].map(changes_after), [None, Some(0), Some(0), Some(0)]);
+    left.commit(hour_ms(9), put(b"z", b"new"));
+    assert_eq!([1, 2, 4, 6].map(changes_after), [None, Some(1), Some(1), Some(1)]);
 }
 
 #[tokio::test]

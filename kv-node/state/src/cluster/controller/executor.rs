@@ -24,8 +24,8 @@ use kv_proto::ids::NodeId;
 use kv_proto::pb::admin::v1::SplitShardRequest;
 use kv_proto::pb::raft::v1::replica_step_request::Step as WireStep;
 use kv_proto::pb::raft::v1::{
-    AddLearnerStep, ChangeVotersStep, FindSplitKeyStep, FreezeStep, RemoveLearnerStep, ReplicaStepRequest, ReportStep,
-    SplitObstacle, SplitStep, TransferLeaderStep,
+    AddLearnerStep, ChangeVotersStep, FindSplitKeyStep, FreezeStep, ReachStep, RemoveLearnerStep, ReplicaStepRequest,
+    ReportStep, SplitObstacle, SplitStep, TransferLeaderStep,
 };
 use kv_raft::replica::Replica;
 use tokio::sync::Notify;
@@ -197,6 +197,7 @@ fn wire(kind: &GroupStepKind) -> WireStep {
             range_epoch: *range_epoch,
             give_up: false,
         }),
+        GroupStepKind::Reach { timestamp } => WireStep::Reach(ReachStep { timestamp: timestamp.0 }),
         GroupStepKind::GiveUpSplit { key, range_epoch } => {
             WireStep::Split(SplitStep { key: key.clone(), new_shard_id: 0, range_epoch: *range_epoch, give_up: true })
         }

@@ -14,6 +14,7 @@ use kv_node_planner::controller::downtime::DowntimeTracker;
 use kv_node_planner::controller::load::LoadTracker;
 use kv_node_planner::controller::observed::{Observed, SplitRefusal};
 use kv_node_planner::controller::restarts::RestartTracker;
+use kv_node_planner::controller::retention::CommitTracker;
 use kv_proto::pb::admin::v1::Shard;
 use tokio::time::Instant;
 
@@ -60,6 +61,7 @@ pub(super) struct Observer {
     /// The origin of the times in `restarts`.
     created: Instant,
     loads: LoadTracker,
+    commits: CommitTracker,
     /// Shards whose leader could not be moved, and when.
     stuck: BTreeMap<u64, Instant>,
     /// Shards in which no key halves the data, and when that was found.
@@ -83,6 +85,7 @@ impl Observer {
             restarts: RestartTracker::default(),
             created: now,
             loads: LoadTracker::default(),
+            commits: CommitTracker::default(),
             stuck: BTreeMap::new(),
             unsplittable: BTreeMap::new(),
             split_refusals: BTreeMap::new(),
@@ -151,6 +154,7 @@ impl Observer {
         observed.silent = self.downtime.note(records, &observed.heard, passed);
         observed.held_off = self.restarts.note(&observed.machines, self.created.elapsed());
         self.add_backoffs(&mut observed);
+        observed.aged_commits = self.commits.note(records, &observed);
         observed.loads = self.loads.note(records, &observed, passed);
         observed
     }

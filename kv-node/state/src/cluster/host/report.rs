@@ -7,6 +7,7 @@ use std::time::Duration;
 use kv_proto::ids::Epoch;
 use kv_proto::pb::admin::v1::{OldestLock, ReplicaLag, ReplicaLoad, ReplicaStatus};
 use kv_proto::pb::raft::v1::LedShard;
+use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::Replica;
 use kv_raft::transaction::UnresolvedTransaction;
 use kv_raft::types::{self, ReplicaState};
@@ -40,6 +41,7 @@ pub fn replica_status(state: &ReplicaState, node: u64, epoch: Epoch) -> ReplicaS
         client_id: lock.id.client.to_bytes().to_vec().into(),
         sequence: lock.id.sequence.0,
     };
+    let if_retained = |timestamp: Timestamp| if state.retention.is_zero() { 0 } else { timestamp.0 };
     ReplicaStatus {
         shard_id: state.shard.0,
         replica_id: state.replica.0,
@@ -72,6 +74,9 @@ pub fn replica_status(state: &ReplicaState, node: u64, epoch: Epoch) -> ReplicaS
         shortened_retention_ms: state
             .shortened_retention
             .map_or(0, |kept| u64::try_from(kept.as_millis()).unwrap_or(u64::MAX)),
+        retention_ms: Some(u64::try_from(state.retention.as_millis()).unwrap_or(u64::MAX)),
+        last_commit_timestamp: if_retained(state.last_commit),
+        last_change_timestamp: if_retained(state.last_change),
         load: state.load.map(replica_load),
         // The node's status adds these.
         keeps_history: false,

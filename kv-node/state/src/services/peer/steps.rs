@@ -21,6 +21,7 @@ use kv_proto::pb::admin::v1::{
 use kv_proto::pb::raft::v1::replica_step_request::Step;
 use kv_proto::pb::raft::v1::{ReplicaStepRequest, ReplicaStepResponse, SplitObstacle};
 use kv_proto::redis_rows::holds_redis_rows;
+use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::{CheckOutcome, MembershipError, NoSplitPoint, ReadMode, Replica, SplitRules};
 use tokio::time::Instant;
 
@@ -119,6 +120,13 @@ impl PeerApi {
                 // A leader that was replaced without knowing it would omit the members that its successor has added.
                 replica.read(ReadMode::Linearizable).await.map_err(|_| not_leader())?;
                 Ok(())
+            }
+            Some(Step::Reach(step)) => {
+                let reached = replica.reach(Timestamp(step.timestamp)).await;
+                let view = self.shared.view.load();
+                reached
+                    .map_err(|error| crate::errors::read(error, &self.shared.routing(&view), &info, step.timestamp))?;
+                return Ok(ReplicaStepResponse::default());
             }
             Some(Step::Check(_)) => Ok(()),
             None => return Err(ServiceError::invalid("step", "is missing")),
