@@ -321,7 +321,7 @@ errors! {
 
     /// A watch cannot resume, because the changes after its position have been compacted.
     #[error("the changes after this position are compacted or unavailable: start a new watch or reset the consumer, \
-     then read the keys")]
+     then read the keys. A keyspace keeps changes for its retention, or else for at most a minute")]
     PositionCollected {
         /// The timestamp from which changes are available.
         since: u64,

@@ -38,6 +38,8 @@ pub mod replica_status;
 pub mod words;
 pub mod levels;
 pub mod schedules;
+#[doc(hidden)] // Public for kv-node and kvctl.
+pub mod consumer_retention;
 pub mod staging;
 mod expiry;
 mod fitness;

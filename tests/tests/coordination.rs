@@ -1,5 +1,6 @@
 //! Leases, locks, elections and consumer groups.
 
+mod consumer_retention;
 mod consumers;
 mod jobs;
 mod lease_expiry;

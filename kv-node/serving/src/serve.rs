@@ -14,6 +14,7 @@
 mod run;
 mod admit;
 mod attachments;
+mod consumer_groups;
 mod counters;
 mod cursor_origin;
 mod delete_range;
@@ -231,8 +232,13 @@ impl Server {
             }
         };
         panic_failpoint!("request.admitted", call.request);
-        if call.admission.space.is_etcd && self.must_end_leases(&call.request) {
-            return ControlFlow::Continue(PendingCall::Runs(self.end_leases_first(call)));
+        if let Request::BatchWrite(batch) = &*call.request {
+            if call.admission.space.is_etcd && self.must_end_leases(&call.request) {
+                return ControlFlow::Continue(PendingCall::Runs(self.end_leases_first(call)));
+            }
+            if let Some(condition) = consumer_groups::creation_condition(batch) {
+                return ControlFlow::Continue(PendingCall::Runs(self.create_group(requester, call, condition)));
+            }
         }
         let properties = call.admission.properties;
         if !properties.is_write || call.admission.lease_check.as_deref().is_some_and(LeaseCheck::reads_leases) {

@@ -1,10 +1,11 @@
-//! Doctor rule for consumer groups that have lost their position, have stopped, or lag.
+//! Doctor rule for consumer groups that have lost their position, have stopped, lag, or have no retention.
 //!
 //! Not here: measuring a group's backlog (kv-node-admin, `consumers`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use kv_proto::consumer_retention::CONSUMER_RETENTION_SECONDS;
 use kv_proto::pb::admin::v1::ConsumerStatus;
 
 use super::{ClusterState, Finding, Severity, finding};
@@ -20,7 +21,14 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     // Two nodes briefly report the same group after a leader transfer.
     let groups: BTreeMap<_, _> = reports.map(|group| ((&group.keyspace, &group.name), group)).collect();
     let keyspaces: BTreeSet<_> = statuses().flat_map(|status| &status.unmonitored_consumer_keyspaces).collect();
-    groups.into_values().filter_map(finding_of).chain(keyspaces.into_iter().map(|name| unmonitored(name))).collect()
+    let with_groups: BTreeSet<_> = groups.keys().map(|(keyspace, _)| *keyspace).chain(keyspaces.clone()).collect();
+    let retentions: BTreeMap<_, _> =
+        cluster.facts.keyspaces.iter().map(|keyspace| (&keyspace.name, keyspace.retention_seconds)).collect();
+    let mut found: Vec<Finding> =
+        groups.into_values().filter_map(|group| finding_of(group, retentions.get(&group.keyspace).copied())).collect();
+    found.extend(with_groups.into_iter().filter(|name| retentions.get(name) == Some(&0)).map(|name| unretained(name)));
+    found.extend(keyspaces.into_iter().map(|name| unmonitored(name)));
+    found
 }
 
 /// Returns the command that lets a group continue from the current time.
@@ -42,7 +50,20 @@ fn unmonitored(keyspace: &str) -> Finding {
         .help("list the groups, to check them or to delete unused ones", format!("kvctl -k {keyspace} consumer list"))
 }
 
-fn finding_of(group: &ConsumerStatus) -> Option<Finding> {
+fn unretained(keyspace: &str) -> Finding {
+    let subject = format!("keyspace {keyspace}");
+    let what = format!(
+        "{subject} has consumer groups but no retention, so a group that stops or lags for a minute loses its position"
+    );
+    let hours = CONSUMER_RETENTION_SECONDS / 3600;
+    finding(Severity::Note, "consumer-without-retention", &subject, what).help(
+        "keep changes for longer, which costs CPU and disk space",
+        format!("kvctl keyspace update {keyspace} --retention {hours}h"),
+    )
+}
+
+/// `retention_seconds` is that of the group's keyspace, if it is known.
+fn finding_of(group: &ConsumerStatus, retention_seconds: Option<u64>) -> Option<Finding> {
     let keyspace = &group.keyspace;
     let subject = format!("consumer {} in keyspace {keyspace}", show(group.name.as_bytes()));
     let found = |severity, problem, what: &str| finding(severity, problem, &subject, format!("{subject} {what}"));
@@ -50,9 +71,16 @@ fn finding_of(group: &ConsumerStatus) -> Option<Finding> {
     let inspect = format!("kvctl -k {keyspace} consumer show {name}");
     let found = match group.lag_ms.map(Duration::from_millis) {
         _ if group.is_lost => {
-            let what = "has lost its position, and misses changes until it is reset";
+            let kept = match retention_seconds {
+                None => "its retention".to_owned(),
+                Some(0) => "at most a minute, because it has no retention".to_owned(),
+                Some(seconds) => format!("its retention of {}", human::duration(Duration::from_secs(seconds))),
+            };
+            let what = format!(
+                "has lost its position, and misses changes until it is reset. The keyspace keeps changes for {kept}"
+            );
             let reset = reset_command(keyspace, &group.name);
-            found(Severity::Warning, "consumer-lost", what)
+            found(Severity::Warning, "consumer-lost", &what)
                 .help("continue from now, then read the keys to recover the missed changes", reset)
         }
         Some(lag) if group.members == 0 => {
@@ -76,6 +104,7 @@ fn finding_of(group: &ConsumerStatus) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::tests::{healthy, names, text};
     use super::*;
 
     #[test]
@@ -90,7 +119,27 @@ mod tests {
             (0, None, false, "timeout", Some((Severity::Note, "consumer-unchecked"))),
         ] {
             let group = ConsumerStatus { members, lag_ms, is_lost, error: error.into(), ..ConsumerStatus::default() };
-            assert_eq!(finding_of(&group).map(|found| (found.severity, found.problem)), expected, "{group:?}");
+            assert_eq!(finding_of(&group, None).map(|found| (found.severity, found.problem)), expected, "{group:?}");
         }
+    }
+
+    #[test]
+    fn groups_without_retention_are_noted_once_and_a_lost_group_names_the_retention() {
+        let mut facts = healthy();
+        let group = |name: &str, is_lost| ConsumerStatus {
+            keyspace: "default".into(),
+            name: name.into(),
+            is_lost,
+            ..ConsumerStatus::default()
+        };
+        facts.nodes[0].status.as_mut().unwrap().consumers = vec![group("mails", true), group("index", false)];
+        let lost = "warning consumer-lost consumer mails in keyspace default";
+        assert_eq!(names(&facts), [lost, "note consumer-without-retention keyspace default"]);
+        assert_eq!(text(&facts, "consumer-without-retention").1, ["kvctl keyspace update default --retention 1h"]);
+        assert!(text(&facts, "consumer-lost").0.ends_with("because it has no retention"));
+
+        facts.keyspaces[0].retention_seconds = 3600;
+        assert_eq!(names(&facts), [lost]);
+        assert!(text(&facts, "consumer-lost").0.ends_with("its retention of 1h 0m"));
     }
 }

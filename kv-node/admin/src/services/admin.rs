@@ -8,6 +8,7 @@
 //! Not here: validating changes (kv-node-planner); carrying them out (`cluster::controller`).
 
 mod first_use;
+mod consumer_retention;
 mod at_leader;
 mod leader_transfer;
 mod gather;

@@ -1,12 +1,14 @@
-//! Serves the administrative calls of the Redis and etcd frontends, which do not depend on this crate.
+//! Serves the administrative calls of the request path and its frontends, which do not depend on this crate.
 
 use std::sync::Arc;
 
 use kv_node_state::node::NodeShared;
 use kv_node_state::node::administration::Administration;
+use kv_node_state::security::audit::actor::Actor;
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::admin::v1::UpdateSettingsRequest;
 use kv_proto::pb::admin::v1::settings_service_server::SettingsService as _;
+use kv_proto::pb::admin::v1::{Keyspace, UpdateSettingsRequest};
+use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use super::admin::AdminApi;
@@ -24,6 +26,16 @@ impl Administration<NodeShared> for FrontendCalls {
         etcd: bool,
     ) -> Result<Option<Status>, ServiceError> {
         AdminApi::new(node).create_on_first_use(name, etcd).await
+    }
+
+    async fn retain_for_consumers(
+        &self,
+        node: Arc<NodeShared>,
+        keyspace: &Keyspace,
+        actor: Actor,
+        until: Instant,
+    ) -> Result<bool, ServiceError> {
+        AdminApi::new(node).retain_for_consumers(keyspace, actor, until).await
     }
 
     async fn update_settings(

@@ -134,6 +134,9 @@ pub fn update(
     if let Some(staging_id) = request.pause_for_keyspace_id.or(request.replace_with_keyspace_id) {
         return replacement::advance(records, known, staging_id, request, now_ms);
     }
+    if request.is_for_consumers && !known.has_never_had_retention() {
+        return Ok((Change::default(), known.clone()));
+    }
     let mut keyspace = known.clone();
     let mut change = Change::default();
     if request.detach_tenant() {
@@ -158,6 +161,7 @@ pub fn update(
         }
         keyspace.first_retention_seconds.get_or_insert(keyspace.retention_seconds);
         keyspace.retention_seconds = retention;
+        keyspace.is_retention_for_consumers = request.is_for_consumers;
     }
     if let Some(link) = &request.link {
         require_level(records, SCHEDULES, "standby keyspaces")?;

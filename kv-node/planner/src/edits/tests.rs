@@ -271,6 +271,25 @@ fn a_keyspace_configures_how_its_shards_are_split_and_where_they_are_led() {
 }
 
 #[test]
+fn a_consumer_group_sets_only_a_retention_that_has_never_been_set() {
+    let mut records = with_keyspace(kv_proto::levels::NEWEST);
+    let name = records.keyspaces.values().last().unwrap().name.clone();
+    let mut update = |seconds, is_for_consumers| {
+        let retention_seconds = Some(seconds);
+        let request =
+            UpdateKeyspaceRequest { name: name.clone(), retention_seconds, is_for_consumers, ..Default::default() };
+        let (change, keyspace) = keyspaces::update(&records, &request, 7).unwrap();
+        records = change.applied_to(&records, Timestamp(records.version + 1));
+        (keyspace.retention_seconds, keyspace.is_retention_for_consumers)
+    };
+    assert_eq!(update(3600, true), (3600, true));
+    for chosen in [60, 0] {
+        assert_eq!(update(chosen, false), (chosen, false));
+        assert_eq!(update(3600, true), (chosen, false), "the operator's choice stands");
+    }
+}
+
+#[test]
 fn a_redis_database_starts_with_one_shard_unless_the_request_has_more() {
     let shards = |name: &str, shards, is_redis_copy| {
         let request = CreateKeyspaceRequest { name: name.into(), shards, is_redis_copy, ..Default::default() };

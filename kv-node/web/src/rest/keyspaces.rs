@@ -205,6 +205,7 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         replace_with_keyspace_id: None,
         detach_tenant: None,
         etcd_generation: None,
+        is_for_consumers: false,
     };
     one(&call, call.change(request).await?.keyspace).await
 }

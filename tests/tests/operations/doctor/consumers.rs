@@ -43,6 +43,7 @@ async fn a_stopped_and_then_lost_group_is_reported_with_a_command_that_repairs_i
     }
     let shop = cluster.client().await?.keyspace("shop");
     shop.consumer(NAME).prefix("order/").parts(2).await?.leave().await;
+    expect(&cluster.endpoints(), &["keyspace", "update", "shop", "--retention", "0s", "--yes"], 0).await?;
     for key in ["order/1", "consumer:{42}", "consumer:{42}:email", "consumer:{42}:part:0"] {
         shop.put(key, "1 Main Street").await?;
     }

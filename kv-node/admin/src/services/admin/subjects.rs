@@ -129,7 +129,7 @@ subjects! {
         fast_failover kind() [if set: is_restoring is_redis_copy replaces_keyspace_id is_first_use] [omitted: split_keys];
     UpdateKeyspaceRequest "UpdateKeyspace": name audit() max_age_seconds split() split_bytes leader_zones
         retention_seconds is_restoring pause_for_keyspace_id replace_with_keyspace_id detach_tenant fast_failover link
-        is_redis_copy replicas tenant [if set: restored_from_cluster_id]
+        is_redis_copy replicas tenant [if set: restored_from_cluster_id is_for_consumers]
         [omitted: keyspace_id generation etcd_generation];
     DeleteKeyspaceRequest "DeleteKeyspace": name [omitted: keyspace_id generation];
     AddLearnerRequest "AddLearner": shard_id node_id [omitted: epoch];

@@ -1,12 +1,14 @@
 //! Describes cluster events in words, and merges the reports of several nodes into one list. No I/O.
 //!
-//! Invariants: a description contains no key and no value of a setting, because support bundles include it.
+//! Invariants: a description contains no key and no value of a cluster setting, because support bundles include it.
 //!
 //! Not here: storing events (`history`); the stalls that explain a slow request (`explain`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState, Catalog, ClusterEvent, KeyspaceState, NodeState};
+use kv_proto::pb::admin::v1::{
+    Action, ActionKind, ActionState, Catalog, ClusterEvent, Keyspace, KeyspaceState, NodeState,
+};
 use kv_proto::words;
 
 /// Equal reports of different nodes within this time describe one event.
@@ -51,6 +53,8 @@ pub fn catalog_changes(before: &Catalog, after: &Catalog) -> Vec<Description> {
             changes.push(("keyspace", format!("Keyspace {name} was {what}")));
         }
     }
+    let retentions: BTreeMap<_, _> = before.keyspaces.iter().map(|old| (old.keyspace_id, old)).collect();
+    changes.extend(after.keyspaces.iter().filter_map(|new| retention_change(retentions.get(&new.keyspace_id)?, new)));
     let known: BTreeSet<_> = before.actions.iter().map(|action| (action.action_id, action.state)).collect();
     let changed = after.actions.iter().filter(|action| !known.contains(&(action.action_id, action.state)));
     changes.extend(changed.filter_map(ended_action));
@@ -69,6 +73,21 @@ pub fn catalog_changes(before: &Catalog, after: &Catalog) -> Vec<Description> {
 fn keyspaces(catalog: &Catalog) -> BTreeSet<(u32, &str)> {
     let live = catalog.keyspaces.iter().filter(|keyspace| keyspace.state() != KeyspaceState::Deleting);
     live.map(|keyspace| (keyspace.keyspace_id, keyspace.name.as_str())).collect()
+}
+
+fn retention_change(before: &Keyspace, after: &Keyspace) -> Option<Description> {
+    let name = &after.name;
+    let what = match after.retention_seconds {
+        seconds if seconds == before.retention_seconds || before.lasting_identity() != after.lasting_identity() => {
+            return None;
+        }
+        0 => format!("The retention of keyspace {name} was turned off"),
+        seconds if after.is_retention_for_consumers => {
+            format!("Keyspace {name} got a retention of {seconds} s for its first consumer group")
+        }
+        seconds => format!("The retention of keyspace {name} was set to {seconds} s"),
+    };
+    Some(("keyspace", what))
 }
 
 fn ended_action(action: &Action) -> Option<Description> {
@@ -134,5 +153,23 @@ mod tests {
         let texts: Vec<_> = catalog_changes(&Catalog::default(), &after).into_iter().map(|(_, what)| what).collect();
         assert_eq!(texts, ["The split of shard 2 finished", "Setting otlp_endpoint was changed"]);
         assert!(catalog_changes(&after, &after).is_empty());
+    }
+
+    #[test]
+    fn a_change_of_the_retention_is_described_with_its_cause() {
+        let catalog = |retention_seconds, is_retention_for_consumers| {
+            let name = "shop".into();
+            let keyspace = Keyspace { name, retention_seconds, is_retention_for_consumers, ..Default::default() };
+            Catalog { keyspaces: vec![keyspace], ..Default::default() }
+        };
+        let versions =
+            [catalog(0, false), catalog(3600, true), catalog(3600, true), catalog(60, false), catalog(0, false)];
+        let changes = versions.array_windows().flat_map(|[before, after]| catalog_changes(before, after));
+        let expected = [
+            "Keyspace shop got a retention of 3600 s for its first consumer group",
+            "The retention of keyspace shop was set to 60 s",
+            "The retention of keyspace shop was turned off",
+        ];
+        assert_eq!(changes.map(|(_, what)| what).collect::<Vec<_>>(), expected);
     }
 }
