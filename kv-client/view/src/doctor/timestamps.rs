@@ -47,7 +47,8 @@ fn finding_of(keyspace: &Keyspace, shards: &[ShardListing]) -> Option<Finding> {
     if blocks_redis(keyspace) || keyspace.etcd.is_some() {
         return Some(found);
     }
-    let recreate = "or stop the keyspace's writers and recreate it";
+    let recreate = "or, unless other systems compare the fencing tokens of its locks, which would go back, stop the \
+                    keyspace's writers and recreate it";
     // Commands without the tenant would store an encrypted keyspace in plaintext, and its name is not among the facts.
     if keyspace.tenant_id != 0 || keyspace.link.is_some() {
         let when = format!("{recreate} as docs/troubleshooting.md describes, with the same tenant and replication");
@@ -117,5 +118,16 @@ mod tests {
         facts.keyspaces[0].tenant_id = 7;
         let (_, commands) = text(&facts, "timestamps-ahead");
         assert!(!commands.concat().contains("keyspace delete"), "{commands:?}");
+    }
+
+    #[test]
+    fn the_advice_to_recreate_a_keyspace_warns_of_its_fencing_tokens() {
+        let mut facts = healthy();
+        facts.shards[1].replicas[0].timestamps_ahead_ms = 60_000;
+        for tenant_id in [0, 7] {
+            facts.keyspaces[0].tenant_id = tenant_id;
+            let found = super::finding_of(&facts.keyspaces[0], &facts.shards).unwrap();
+            assert!(found.help[2].when.contains("fencing tokens of its locks"), "{found:?}");
+        }
     }
 }
