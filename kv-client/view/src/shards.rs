@@ -83,8 +83,9 @@ pub fn range(shard: &Shard, kinds: &Kinds) -> String {
         Layout::Range => {
             let start = bound(&shard.start, shard.keyspace_id);
             let end = bound(&shard.end, shard.keyspace_id);
-            let shown = |key: &Bytes| text::shorten(&text::show(key), KEY_SHOWN);
-            match (start.as_ref().map(shown), end.as_ref().map(shown)) {
+            let bounds: Vec<String> = start.iter().chain(&end).map(|key| text::show(key)).collect();
+            let shown = text::abbreviate(&bounds, KEY_SHOWN);
+            match (start.and(shown.first()), end.and(shown.last())) {
                 (None, None) => "all keys".to_owned(),
                 (Some(start), None) => format!("from {start}"),
                 (None, Some(end)) => format!("below {end}"),

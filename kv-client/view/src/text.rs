@@ -2,9 +2,13 @@
 //!
 //! Invariants: [`show`] never returns a control character, and never renders two different byte strings alike.
 
+mod abbreviation;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
+
+pub use self::abbreviation::{abbreviate, abbreviate_one, abbreviate_to_width};
 
 /// Renders bytes unchanged if that is safe and unambiguous, otherwise quoted with escapes, or as `hex:...` if they are
 /// not UTF-8.
@@ -21,7 +25,8 @@ pub fn show(bytes: &[u8]) -> String {
     if plain { text.to_owned() } else { quoted(text) }
 }
 
-/// Truncates text to `longest` characters for a table cell, ending with an ellipsis if it was longer.
+/// Truncates text to `longest` characters for a table cell, ending with an ellipsis if it was longer. Keys often
+/// differ only at their end, so they need [`abbreviate`].
 pub fn shorten(text: &str, longest: usize) -> String {
     if text.chars().count() <= longest {
         return text.to_owned();

@@ -1,9 +1,11 @@
-//! Fits tables and text to the terminal's width by dropping and sizing columns, wrapping lines and truncating words.
+//! Fits tables and text to the terminal's width by dropping and sizing columns, wrapping lines and shortening words.
 //!
-//! Invariants: no word is split across lines; a word that is too wide for its column ends with an ellipsis.
+//! Invariants: a word that is too wide for its column has an ellipsis. It is split across lines only if it would
+//! otherwise look like another word of the column.
 //!
 //! Not here: printing (`output`).
 
+use kv_view::text::abbreviate_to_width;
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
 /// Spaces between two columns.
@@ -69,6 +71,13 @@ pub(crate) fn widths(columns: &[ColumnWidths], terminal: usize) -> Vec<usize> {
         left -= more;
     }
     widths
+}
+
+/// Shortens the words of a column that are wider than `width`, keeping the parts in which they differ.
+pub(crate) fn abbreviate_words(cells: &[&str], width: usize) -> Vec<String> {
+    let words: Vec<&str> = cells.iter().flat_map(|cell| cell.split(' ')).collect();
+    let mut fitted = abbreviate_to_width(&words, width, |letter| letter.width().unwrap_or(0)).into_iter();
+    cells.iter().map(|cell| fitted.by_ref().take(cell.split(' ').count()).collect::<Vec<_>>().join(" ")).collect()
 }
 
 /// Truncates each word that is wider than `width`, ending it with an ellipsis.

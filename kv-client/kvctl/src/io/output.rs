@@ -83,6 +83,7 @@ struct Column {
     right: bool,
     wide_only: bool,
     is_below: bool,
+    is_preview: bool,
     usual: Option<&'static str>,
 }
 
@@ -91,27 +92,36 @@ struct Column {
 pub(crate) struct Grid {
     columns: Vec<Column>,
     rows: Vec<Vec<Text>>,
+    /// The first cells of rows that were already printed.
+    earlier: Vec<String>,
 }
 
 impl Grid {
     /// Creates a table from column headings, which may carry markers:
     /// - `>NAME` is right-aligned;
+    /// - `NAME~` holds values, whose long words keep their start. Other columns keep the parts in which words differ;
     /// - `NAME?` is omitted on narrow terminals;
     /// - `NAME=TEXT` is omitted if every cell equals `TEXT`;
     /// - `_NAME=TEXT` is printed below its row on a terminal, unless the cell equals `TEXT`.
     pub(crate) fn new(names: &[&'static str]) -> Self {
         let column = |name: &&'static str| {
             let (name, usual) = name.split_once('=').map_or((*name, None), |(name, usual)| (name, Some(usual)));
-            let bare = name.trim_end_matches('?');
+            let bare = name.trim_end_matches(['?', '~']);
             Column {
                 name: bare.trim_start_matches(['>', '_']),
                 right: bare.starts_with('>'),
                 wide_only: name.ends_with('?'),
                 is_below: bare.starts_with('_'),
+                is_preview: name.ends_with('~'),
                 usual,
             }
         };
-        Self { columns: names.iter().map(column).collect(), rows: Vec::new() }
+        Self { columns: names.iter().map(column).collect(), ..Self::default() }
+    }
+
+    /// Continues a table whose first column had these cells, so that no shortened cell looks like one of them.
+    pub(crate) fn after(self, earlier: Vec<String>) -> Self {
+        Self { earlier, ..self }
     }
 
     /// Adds a row; one cell per column.
@@ -142,14 +152,15 @@ impl Grid {
         let fitted: Vec<(usize, &Column, usize)> =
             shown.iter().zip(&widths).map(|((at, column), width)| (*at, *column, *width)).collect();
         let heading = |(_, column, width): &(usize, &Column, usize)| {
-            cell(&toned(column.name, Tone::Strong), column.right, *width)
+            cell(layout::truncate_words(column.name, *width), Tone::Strong, column.right)
         };
+        let mut columns: Vec<_> =
+            fitted.iter().map(|(at, column, width)| self.cells(*at, column, *width).into_iter()).collect();
         let mut table = block(style);
         table.set_header(fitted.iter().map(heading));
         let mut lines = Vec::new();
         for row in &self.rows {
-            let cells = fitted.iter().filter_map(|(at, column, width)| Some(cell(row.get(*at)?, column.right, *width)));
-            table.add_row(cells);
+            table.add_row(columns.iter_mut().filter_map(Iterator::next));
             let notes: Vec<String> = below.iter().flat_map(|(at, column)| note(column, row.get(*at), style)).collect();
             if !notes.is_empty() {
                 lines.extend(fitting(std::mem::replace(&mut table, block(style)), &widths));
@@ -160,6 +171,18 @@ impl Grid {
             lines.extend(fitting(table, &widths));
         }
         lines.join("\n")
+    }
+
+    /// Returns the cells of the column with the index `at`, shortened to `width`.
+    fn cells(&self, at: usize, column: &Column, width: usize) -> Vec<Cell> {
+        let texts = || self.rows.iter().filter_map(move |row| row.get(at));
+        let fitted = if column.is_preview {
+            texts().map(|text| layout::truncate_words(&text.text, width)).collect()
+        } else {
+            let earlier = self.earlier.iter().filter(|_| at == 0).map(String::as_str);
+            layout::abbreviate_words(&texts().map(Text::text).chain(earlier).collect::<Vec<_>>(), width)
+        };
+        texts().zip(fitted).map(|(text, fitted)| cell(fitted, text.tone, column.right)).collect()
     }
 }
 
@@ -188,15 +211,16 @@ fn fitting(mut table: Table, widths: &[usize]) -> Vec<String> {
 fn note(column: &Column, text: Option<&Text>, style: Style) -> Vec<String> {
     let Some(text) = text.filter(|text| column.usual != Some(text.text())) else { return Vec::new() };
     let width = usize::from(style.width.unwrap_or(u16::MAX)).saturating_sub(NOTE_INDENT);
-    let labelled = layout::truncate_words(&format!("{}: {}", column.name.to_lowercase(), text.text), width);
+    let labelled =
+        layout::abbreviate_words(&[&format!("{}: {}", column.name.to_lowercase(), text.text)], width).concat();
     let lines = layout::wrap(&labelled, style.width, NOTE_INDENT);
     lines.iter().map(|line| format!("{:NOTE_INDENT$}{}", "", style.paint(line, text.tone))).collect()
 }
 
-fn cell(text: &Text, right: bool, width: usize) -> Cell {
-    let cell = Cell::new(layout::truncate_words(&text.text, width));
+fn cell(text: String, tone: Tone, right: bool) -> Cell {
+    let cell = Cell::new(text);
     let cell = if right { cell.set_alignment(CellAlignment::Right) } else { cell };
-    match text.tone {
+    match tone {
         Tone::Plain => cell,
         Tone::Good => cell.fg(Color::Green),
         Tone::Warn => cell.fg(Color::Yellow),
@@ -336,7 +360,32 @@ NODE  ADDRESS         STATE     MEMORY  VERSION
         let narrow = grid().render(Style { width: Some(28), colour: false });
         assert_eq!(narrow, "NODE  ADDRESS         STATE\n1     127.0.0.1:7001  active\n12    127.0.0.1:7012  down");
         let narrower = grid().render(Style { width: Some(16), colour: false });
-        assert_eq!(narrower, "NODE  ADDRESS\n1     127.0.0.1…\n12    127.0.0.1…");
+        assert_eq!(narrower, "NODE  ADDRESS\n1     127…1:7001\n12    127…1:7012");
+    }
+
+    #[test]
+    fn long_keys_keep_their_differences_and_long_values_their_start() {
+        let mut grid = Grid::new(&["KEY", "VALUE~", "_HOT=-"]);
+        let key = |order| format!("by-user/0cfde210-234c-4581-9d87/order-{order}");
+        grid.row(vec![key(1).into(), "0123456789".repeat(3).into(), "-".into()]);
+        grid.row(vec![key(2).into(), "short".into(), format!("{} {}", key(1), key(2)).into()]);
+        let shown = "\
+KEY                 VALUE
+by-user/…87/order-1  012345678901234567…
+by-user/…87/order-2  short
+    hot:
+    by-user/0cfde210-…c-4581-9d87/order-1
+    by-user/0cfde210-…c-4581-9d87/order-2";
+        assert_eq!(grid.render(Style { width: Some(40), colour: false }), shown);
+        assert!(!grid.render(Style::default()).contains('…'), "a pipe gets whole keys");
+    }
+
+    #[test]
+    fn a_continued_table_shows_how_a_key_differs_from_earlier_keys() {
+        let key = |user| format!("{0}{user}{0}", "-".repeat(50));
+        let mut grid = Grid::new(&["KEY", "VALUE~"]).after(vec![key("a")]);
+        grid.row(vec![key("b").into(), "1".into()]);
+        assert!(grid.render(Style { width: Some(40), colour: false }).contains("-b-"));
     }
 
     #[test]

@@ -24,6 +24,17 @@ async fn deleting_a_reserved_prefix_says_that_its_keys_are_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_prints_nothing_if_the_node_cannot_omit_internal_rows() {
+    // Like a node of an earlier release, the fake node ignores the option.
+    let fake = Fake::start().await;
+    run(&fake, &["put", "key", "value"]).await;
+    for options in [&[][..], &["--count"], &["-o", "json"]] {
+        let ran = run(&fake, &[&["scan", "--user-keys-only"], options].concat()).await;
+        assert!(ran.code == 1 && ran.out.is_empty() && ran.err.contains("cannot omit internal rows"), "{ran:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bundle_refuses_the_name_of_an_archive() {
     let fake = Fake::start().await;
     for name in ["missing/b.tar.gz", "missing/b.ZIP"] {

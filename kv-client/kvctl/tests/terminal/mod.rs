@@ -83,6 +83,23 @@ impl Terminal {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_shows_the_part_in_which_long_keys_differ() {
+    let fake = Fake::start().await;
+    let key = |part| format!("by-user/{0}/{part}/{0}", "0cfde210-234c-4581-9d87-8ee96f1bc54e".repeat(2));
+    for part in ["A", "B", "C"] {
+        crate::run(&fake, &["put", &key(part), "placed"]).await;
+    }
+    let (code, shown) = Terminal::start(fake.address(), &["scan", "--color", "never"]).ends().await;
+    assert_eq!(code, 0, "{shown}");
+    let piped = crate::run(&fake, &["scan"]).await;
+    for part in ["A", "B", "C"] {
+        let row = shown.lines().find(|line| line.contains(&format!("/{part}/")));
+        assert!(row.is_some_and(|row| row.ends_with("placed") && row.chars().count() <= 80), "{shown}");
+        assert!(piped.text().contains(&key(part)), "{piped:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ctrl_c_at_a_question_deletes_nothing() {
     let fake = Fake::start().await;
     fake.add_keyspace("users");

@@ -158,7 +158,7 @@ impl Context {
             Format::Json => self.output.show(timed_json(entry, ttl, true).into(), |_| String::new()),
             Format::Table => {
                 let ttl = lifetime::left(ttl);
-                let mut names = vec!["KEY", "VALUE", ">VERSION", "WRITTEN"];
+                let mut names = vec!["KEY", "VALUE~", ">VERSION", "WRITTEN"];
                 let mut row = self.entry_row(entry);
                 names.extend(ttl.is_some().then_some(">TTL"));
                 row.extend(ttl.map(Text::from));

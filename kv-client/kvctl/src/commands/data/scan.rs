@@ -1,6 +1,6 @@
 //! `kvctl scan`: lists or counts keys by prefix, range or pattern, one page at a time.
 //!
-//! Invariants: memory use stays at about one page for any scan, because even JSON output is streamed.
+//! Invariants: memory use stays at a few pages for any scan, because even JSON output is streamed.
 //!
 //! Not here: pagination and cursors (kv-client's `scan`).
 
@@ -26,6 +26,9 @@ const PAGE_ENTRIES: usize = 1000;
 
 /// Buffered value bytes at which rows are printed without waiting for a full page.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
+
+/// On a terminal, at least this many rows are printed together, because their keys are shortened by comparing them.
+const TERMINAL_ROWS_MIN: usize = 8;
 
 /// Maximum number of characters shown of a value on a terminal. `get` shows the whole value.
 const VALUE_CHARS_MAX: usize = 60;
@@ -55,6 +58,9 @@ pub(crate) struct ScanArgs {
     /// Omit values
     #[arg(long)]
     keys_only: bool,
+    /// Omit the internal rows of leases, locks, consumer groups, replication and Redis, also from --count
+    #[arg(long)]
+    user_keys_only: bool,
     /// List in descending order; needs a range keyspace
     #[arg(long)]
     reverse: bool,
@@ -71,6 +77,8 @@ struct RowBuffer {
     bytes: usize,
     /// The number of entries already printed.
     printed: usize,
+    /// The keys of the rows that were last printed on a terminal.
+    last_keys: Vec<String>,
     /// Whether the TTL column is shown. It appears with the first key that expires.
     has_ttl: bool,
     /// The number of internal Redis rows that were hidden.
@@ -139,7 +147,9 @@ impl Context {
             cursor = page.next;
             let is_over = left == 0 || cursor.is_none();
             // A page ends at a shard boundary, so combine small pages.
-            if is_over || buffer.entries.len() >= PAGE_ENTRIES || buffer.bytes >= BUFFER_BYTES_MAX {
+            let has_enough_rows = self.output.style.width.is_none() || buffer.entries.len() >= TERMINAL_ROWS_MIN;
+            let is_full = buffer.entries.len() >= PAGE_ENTRIES || (buffer.bytes >= BUFFER_BYTES_MAX && has_enough_rows);
+            if is_over || is_full {
                 self.show_entries(args, &mut buffer)?;
             }
             if is_over {
@@ -214,6 +224,9 @@ impl Context {
         if let Some(end) = &args.end {
             scan = scan.end(self.key(end)?);
         }
+        if args.user_keys_only {
+            scan = scan.user_keys_only();
+        }
         if args.reverse {
             scan = scan.reverse();
         }
@@ -241,12 +254,14 @@ impl Context {
         let style = self.output.style;
         let on_terminal = style.width.is_some();
         let mut names = vec!["KEY"];
-        names.extend((!args.keys_only).then_some("VALUE"));
+        names.extend((!args.keys_only).then_some("VALUE~"));
         names.extend([">VERSION?", "WRITTEN?"]);
         names.extend(buffer.has_ttl.then_some(">TTL"));
-        let mut grid = Grid::new(&names);
+        let mut grid = Grid::new(&names).after(std::mem::take(&mut buffer.last_keys));
         for (entry, ttl) in &entries {
-            let mut row: Vec<Text> = vec![self.show_key(&entry.key).into()];
+            let key = self.show_key(&entry.key);
+            buffer.last_keys.extend(on_terminal.then(|| key.clone()));
+            let mut row: Vec<Text> = vec![key.into()];
             if !args.keys_only {
                 let value = self.redis_placeholder(&entry.value).unwrap_or_else(|| self.display_value(&entry.value));
                 row.push(if on_terminal { values::shorten(&value, VALUE_CHARS_MAX) } else { value }.into());

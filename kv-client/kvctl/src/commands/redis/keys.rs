@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_client::{Redis, Reply, ServiceError};
 use kv_view::human::{self, NOTHING};
+use kv_view::text::abbreviate;
 use serde_json::{Map, Value, json};
 
 use super::printed;
@@ -134,14 +135,20 @@ impl Context {
     }
 
     fn table(&self, elements: &Elements, style: Style) -> String {
+        let column = |(at, name): (usize, &&str)| {
+            let is_data = !matches!(*name, ">INDEX" | ">SCORE" | "ID");
+            let show = |cell: &Bytes| if is_data { self.global.value_encoding.show(cell) } else { values::show(cell) };
+            let texts: Vec<String> = elements.rows.iter().filter_map(|row| row.get(at)).map(show).collect();
+            match *name {
+                _ if style.width.is_none() => texts,
+                "FIELD" | "MEMBER" => abbreviate(&texts, ELEMENT_CHARS_MAX),
+                _ => texts.iter().map(|text| values::shorten(text, ELEMENT_CHARS_MAX)).collect(),
+            }
+        };
+        let mut columns: Vec<_> = elements.columns.iter().enumerate().map(column).map(Vec::into_iter).collect();
         let mut grid = Grid::new(elements.columns);
-        for row in &elements.rows {
-            let cell = |(column, cell): (&&str, &Bytes)| {
-                let is_data = !matches!(*column, ">INDEX" | ">SCORE" | "ID");
-                let text = if is_data { self.global.value_encoding.show(cell) } else { values::show(cell) };
-                if style.width.is_some() { values::shorten(&text, ELEMENT_CHARS_MAX) } else { text }.into()
-            };
-            grid.row(elements.columns.iter().zip(row).map(cell).collect());
+        for _ in &elements.rows {
+            grid.row(columns.iter_mut().filter_map(Iterator::next).map(Into::into).collect());
         }
         if elements.rows.is_empty() { String::new() } else { grid.render(style) }
     }
@@ -209,18 +216,18 @@ async fn first_elements(redis: &Redis, measured: &KeySummary, limit: usize) -> R
     let key = &measured.key;
     let last = (limit - 1).to_string();
     let (columns, cells): (&[&str], Vec<Bytes>) = match measured.kind.name {
-        "hash" => (&["FIELD", "VALUE"], scanned("HSCAN", 2 * limit).await?),
+        "hash" => (&["FIELD", "VALUE~"], scanned("HSCAN", 2 * limit).await?),
         "set" => (&["MEMBER"], scanned("SSCAN", limit).await?),
         "zset" => (&["MEMBER", ">SCORE"], strings(call(words!["ZRANGE", key, "0", last, "WITHSCORES"]).await?)),
         "list" => {
             let elements = (0..).zip(strings(call(words!["LRANGE", key, "0", last]).await?));
-            (&[">INDEX", "ELEMENT"], elements.flat_map(|(at, one): (u32, _)| [at.to_string().into(), one]).collect())
+            (&[">INDEX", "ELEMENT~"], elements.flat_map(|(at, one): (u32, _)| [at.to_string().into(), one]).collect())
         }
         "stream" => {
             let entries = call(words!["XRANGE", key, "-", "+", "COUNT", limit.to_string()]).await?;
-            (&["ID", "FIELD", "VALUE"], items(&entries).iter().flat_map(fields_of).collect())
+            (&["ID", "FIELD", "VALUE~"], items(&entries).iter().flat_map(fields_of).collect())
         }
-        _ => (&["VALUE"], vec![bytes(&call(words!["GET", key]).await?)]),
+        _ => (&["VALUE~"], vec![bytes(&call(words!["GET", key]).await?)]),
     };
     Ok(Elements { columns, rows: cells.chunks_exact(columns.len()).map(<[Bytes]>::to_vec).collect() })
 }
