@@ -13,7 +13,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use kv_client::{Consumer, ConsumerListing, ConsumerPart, ConsumerState, Delivery, Event, LockClaim, ServiceError};
 use kv_proto::timestamp;
+use kv_view::doctor::consumers::reset_command;
 use kv_view::human;
+use kv_view::text::shell_word;
 use serde_json::{Map, Value, json};
 
 use crate::commands::data::job::{self, Job, Outcome};
@@ -41,6 +43,11 @@ pub(crate) enum ConsumerCommand {
     ///
     /// Processes that read under the same name share the changes. All changes to one key go to one process, in order.
     /// If a process dies, the others receive its unacknowledged changes.
+    ///
+    /// A change waits only for the keyspace's retention, or about a minute without retention. A group that falls
+    /// further behind loses its position and must be reset. A new group sets a retention of one hour if the keyspace
+    /// has never had one; `keyspace update NAME --retention DURATION` sets another period. With retention, old versions
+    /// use disk space and count toward the tenant's quota, and a put takes about 1.7 times as much CPU on the nodes.
     Read(ReadArgs),
     /// Move a group's position to the present, skipping pending changes
     Reset {
@@ -107,15 +114,19 @@ impl Context {
                 let state = state.ok_or_else(|| unknown(name))?;
                 self.output.show(state_json(name, &state), |style| self.state_text(&state, style))?;
                 if state.parts.iter().any(|part| part.is_lost) {
-                    self.output
-                        .note(&format!("the changes that a lost part missed were compacted: {}", reset_hint(name)));
+                    self.output.note(&format!(
+                        "a lost part missed changes that the keyspace's retention no longer covers: {}",
+                        self.reset_hint(name)
+                    ));
                 }
             }
             ConsumerCommand::Read(args) => return self.consume(args).await,
             ConsumerCommand::Reset { name, from } => {
                 let consumer = self.here().consumer(name);
                 let consumer = if let Some(from) = from { consumer.after(watch::position(from)?) } else { consumer };
-                if !self.write(&format!("reset consumer {name}"), consumer.reset()).await? {
+                let doing = format!("reset consumer {name}");
+                let reset = self.writing(&doing, consumer.reset()).await;
+                if !reset.map_err(|error| self.start_failure(&doing, &error))? {
                     return Err(unknown(name));
                 }
                 let begin = if from.is_some() { "after that position" } else { "with the next change" };
@@ -152,13 +163,38 @@ impl Context {
             consumer = consumer.full_at(1);
         }
         let consumer = tokio::select! {
-            joined = consumer.into_future() => joined.map_err(|error| error.write(&format!("join consumer {}", args.name)))?,
+            joined = consumer.into_future() => joined.map_err(|error| self.start_failure(&format!("join consumer {}", args.name), &error))?,
             signal = signals.next() => return Ok(signal),
         };
         self.output.note("reading; press Ctrl-C to stop, and the next reader resumes from there");
         let done = self.process_deliveries(args, &consumer, signals).await;
         consumer.leave().await;
         done
+    }
+
+    /// Explains the failure of a command with `--from`. The usual hint for a compacted position names options of `watch`.
+    fn start_failure(&self, doing: &str, error: &kv_client::Error) -> Failure {
+        let failure = error.write(doing);
+        if !error.is_position_collected() {
+            return failure;
+        }
+        failure.advise(format!("omit --from to start with the next change. {}", self.retention_hint()))
+    }
+
+    fn reset_hint(&self, name: &str) -> String {
+        let reset = match self.global.keyspace.as_str() {
+            "default" => format!("kvctl consumer reset {}", shell_word(name)),
+            keyspace => reset_command(keyspace, name),
+        };
+        format!(
+            "`{reset}` continues from now; then scan the keys to recover the missed state. {}",
+            self.retention_hint()
+        )
+    }
+
+    fn retention_hint(&self) -> String {
+        let keyspace = &self.global.keyspace;
+        format!("A longer retention keeps changes for longer: `kvctl keyspace update {keyspace} --retention DURATION`")
     }
 
     async fn process_deliveries(
@@ -176,7 +212,7 @@ impl Context {
             };
             let delivery = next.map_err(|error| {
                 let failure = error.read("read");
-                if error.is_position_collected() { failure.advise(reset_hint(&args.name)) } else { failure }
+                if error.is_position_collected() { failure.advise(self.reset_hint(&args.name)) } else { failure }
             })?;
             let events = delivery.events();
             if args.command.is_empty() {
@@ -308,8 +344,4 @@ fn state_json(name: &str, state: &ConsumerState) -> Value {
 
 fn unknown(name: &str) -> Failure {
     Failure::no("NOT_FOUND", format!("there is no consumer {name}")).advise("kvctl consumer list shows the consumers")
-}
-
-fn reset_hint(name: &str) -> String {
-    format!("kvctl consumer reset {name} continues from now; then scan the keys to recover the missed state")
 }
