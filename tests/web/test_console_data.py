@@ -55,7 +55,6 @@ class Data(WithUsers):
         self.put("shop", ["user:1:cart", "user:1:name", "user:2:cart", "<b>&/+ #", "plain"])
         self.rest("PUT /v1/keyspaces/shop/keys/%FF%00/x", b"binary key")
         self.log_in("ann", "keys?keyspace=shop")
-        self.follow("browse all keys")
         self.assert_tree("All keys 6", "<b>&/ 1", "user: 3", "hex:ff002f 1")
         self.check_layout("tree")
         for branch, row in {"<b>&/": "<b>&/+ #", "hex:ff002f": "binary key"}.items():
@@ -69,6 +68,25 @@ class Data(WithUsers):
         self.press("Find")
         self.assert_tree("All keys", "user: 2", "1: 1", "2: 1")
         expect(self.page.locator("#keys a")).to_have_text(["user:1:cart", "user:2:cart"])
+
+    def test_long_keys_differ_and_internal_rows_stay_shown_while_the_user_browses(self) -> None:
+        self.create("index", "--range")
+        keys = [f"by-user/0cfde210-234c-4581-9d87-8ee96f1bc54e/20300104T173805.000000Z/order-{one}" for one in (1, 2)]
+        self.put("index", keys)
+        kvctl(self.nodes, "-k", "index", "lease", "grant", "1h")
+        self.log_in("ann", "keys?keyspace=index")
+        expect(self.page.locator("#keys a")).to_have_text([re.compile(f"^by-user/.*order-{one}$") for one in (1, 2)])
+        expect(self.page.locator("#keys abbr").first).to_have_attribute("title", keys[0])
+        self.check_layout("long-keys")
+        self.follow("Show internal rows")
+        self.assert_tree("All keys 3", "by-user/ 2", "lease: 1")
+        self.follow("lease:")
+        self.assert_tree("All keys", "lease: 1")
+        self.page.get_by_label("Prefix", exact=True).fill("")
+        self.press("Find")
+        self.assert_tree("All keys 3", "by-user/ 2", "lease: 1")
+        self.follow("Hide internal rows")
+        self.assert_tree("All keys 2", "by-user/ 2")
 
     def complete_counts(self, keyspace: str, before: str) -> None:
         self.open(f"keys?keyspace={keyspace}&prefix=")
@@ -149,7 +167,6 @@ class Data(WithUsers):
             self.open(page)
             self.assert_shows("main", text)
         expect(self.page.locator("[data-download]")).to_have_count(0)
-        self.follow("app/")
         self.assert_tree("app/ 0")
         token = self.rest("POST /v1/login", {"user": "app", "password": PASSWORD})["token"]
         self.assertEqual(

@@ -107,7 +107,7 @@ async fn page(name: &str, context: &PageContext) -> PageResult {
         "events" => events::page(context).await,
         "locks" => Ok(coordination::locks(context).await),
         "leases" => Ok(coordination::leases(context).await),
-        "consumers" => Ok(coordination::consumers(context).await),
+        "consumers" => Ok(coordination::consumers::page(context).await),
         "audit" => audit::page(context).await,
         "keys" => keys::page(context).await,
         "keyspaces" => context.render_cluster(keyspaces::page).await,

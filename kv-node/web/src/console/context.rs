@@ -102,9 +102,13 @@ impl PageContext {
 
     /// Returns the user's grants that allow `verb` in the selected keyspace.
     pub(super) fn grants_here(&self, verb: Verb) -> impl Iterator<Item = &Grant> {
+        self.grants_in(verb, self.keyspace())
+    }
+
+    /// Returns the user's grants that allow `verb` in the keyspace with this name.
+    pub(super) fn grants_in<'a>(&'a self, verb: Verb, name: &str) -> impl Iterator<Item = &'a Grant> + use<'a> {
         let mut granted = self.caller.iter().flat_map(|caller| &caller.keyspaces);
-        let selected = granted.find(|keyspace| keyspace.name == self.keyspace());
-        self.grants(verb, selected.map_or(0, |keyspace| keyspace.keyspace_id))
+        self.grants(verb, granted.find(|keyspace| keyspace.name == name).map_or(0, |keyspace| keyspace.keyspace_id))
     }
 
     /// Returns the user's grants that allow `verb` in a keyspace. They only decide which buttons and links are shown.
@@ -116,6 +120,15 @@ impl PageContext {
     /// Returns whether the user has a cluster-wide grant for `verb`.
     pub(super) fn may(&self, verb: Verb) -> bool {
         self.grants(verb, 0).any(|grant| grant.prefix.is_empty())
+    }
+
+    pub(super) fn has_query(&self) -> bool {
+        !self.query.is_empty()
+    }
+
+    /// Sets a query parameter, as if the URL had it.
+    pub(super) fn set(&mut self, name: &str, value: &[u8]) {
+        self.query.insert(name.to_owned(), value.to_vec());
     }
 
     pub(super) fn bytes(&self, name: &str) -> Option<&[u8]> {
@@ -134,10 +147,15 @@ impl PageContext {
     /// Returns the names of the data keyspaces that the user may see.
     pub(super) fn keyspaces(&self) -> impl Iterator<Item = &str> {
         let all = self.summary().into_iter().flat_map(|summary| &summary.facts.keyspaces);
-        let granted = self.caller.iter().filter(|_| self.summary.is_none()).flat_map(|caller| &caller.keyspaces);
+        let granted = self.caller.iter().filter(|_| self.summary().is_err()).flat_map(|caller| &caller.keyspaces);
         all.filter(|keyspace| keyspace.keyspace_id != kv_proto::ids::SYSTEM_KEYSPACE.0)
             .map(|keyspace| keyspace.name.as_str())
             .chain(granted.map(|keyspace| keyspace.name.as_str()))
+    }
+
+    /// Returns whether the user may read keyspaces that [`Self::keyspaces`] does not name.
+    pub(super) fn has_unlisted_keyspaces(&self) -> bool {
+        self.summary().is_err() && self.grants(Verb::Read, 0).next().is_some()
     }
 
     /// Returns the selected keyspace, falling back to the first visible one and then to `default`.

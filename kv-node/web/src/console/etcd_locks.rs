@@ -10,6 +10,7 @@ use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::ScanRequest;
 use kv_view::etcd_locks::{ClaimView, LockSearch, Locks};
 use kv_view::human;
+use kv_view::text::show;
 use maud::{Html, html};
 use tokio::time::Instant;
 
@@ -81,12 +82,18 @@ fn render(context: &PageContext, locks: &Locks) -> Html {
         queue.iter().enumerate().map(move |(place, entry)| (name, entry, ClaimView::of(entry, place == 0)))
     });
     let table = Table::new("locks", claims)
-        .text("Lock", |(name, _, claim)| html! { code.dim[!claim.holds] { (brief(name)) } })
+        .key("Lock", |(name, ..)| show(name), |(.., claim), name| html! { code.dim[!claim.holds] { (name) } })
         .text("State", |(.., claim)| if claim.holds { state(Tone::Good, "holds") } else { state(Tone::Calm, "waits") })
         .prose("Owner", |(_, entry, _)| known((!entry.value.is_empty()).then(|| brief(&entry.value))))
-        .text("Key", |(_, entry, _)| html! {
-            a href={ "keys?keyspace=" (keyspace) "&key=" (url::encode(&entry.key)) } { code { (brief(&entry.key)) } }
-        })
+        .key(
+            "Key",
+            |(_, entry, _)| show(&entry.key),
+            |(_, entry, _), key| {
+                html! {
+                    a href={ "keys?keyspace=" (keyspace) "&key=" (url::encode(&entry.key)) } { code { (key) } }
+                }
+            },
+        )
         .text("Lease", |(.., claim)| html! { code { (known(claim.lease.as_ref())) } })
         .right("Fencing token", |(.., claim)| html! { code { (claim.token) } })
         .render(context, "No locks or elections found.");

@@ -1,10 +1,12 @@
 //! The console's Keys page: browse, search, view, edit and watch keys.
 //!
 //! Invariants:
-//! - Keys are scanned only when the user submits a search or follows a link.
+//! - Keys are scanned only when the user opens the page, submits a search or follows a link.
+//! - Lists and counts omit internal rows, unless the user asks for them or a notice says that they are included.
 //! - Edits and deletes are conditional on the version that the form showed.
 //! - A value that a browser would alter is edited in base64.
 
+mod start;
 mod tree;
 mod json;
 mod redis_values;
@@ -20,7 +22,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::ids::LeaseId;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::etcd::shard::call::Kind as CallKind;
-use kv_proto::pb::v1::{KeyValue, ListRoutesRequest, ScanRequest};
+use kv_proto::pb::v1::{KeyValue, ListRoutesRequest, ListRoutesResponse, ScanRequest};
 use kv_proto::redis_rows::{HEADS_END, collection_type, user_key};
 use kv_proto::timestamp::Timestamp;
 use kv_view::etcd_store::StoreView;
@@ -32,16 +34,18 @@ use self::redis_values::RedisValue;
 use super::PageResult;
 use super::context::PageContext;
 use super::form::{Form, chosen};
-use super::parts::{card, clock, empty, facts, keyspace_choice, known, refresh, refusal, tabs};
-use super::scan::size_of_entries;
+use super::parts::{
+    CHARS_SHOWN, brief_name, card, clock, empty, facts, key_labels, keyspace_choice, known, refresh, refusal, tabs,
+};
+use super::scan::{read_page, size_of_entries};
 use super::table::Table;
 use crate::problem::{Problem, invalid};
 use crate::rest::keys;
 use crate::url;
 
 const PAGE_KEYS: u8 = 100;
-/// Keys and values in the table are truncated to this length.
-const CHARS_SHOWN: usize = 56;
+/// With `rows=all` in the query, lists and counts include internal rows.
+const ALL_ROWS: &str = "all";
 /// The most Redis values that one page reads concurrently.
 const READS_AT_ONCE: usize = 25;
 /// Replaces the elements of a collection in a keyspace that serves no Redis commands.
@@ -70,6 +74,7 @@ fn kind(value: &[u8]) -> &'static str {
     }
 }
 
+/// Returns the start of a value.
 pub(super) fn brief(bytes: &[u8]) -> String {
     let shown = match std::str::from_utf8(bytes) {
         Ok(text) => show(shorten(text, CHARS_SHOWN).as_bytes()),
@@ -87,16 +92,22 @@ fn expiry(entry: &KeyValue) -> Html {
 }
 
 pub(super) async fn page(context: &PageContext) -> PageResult {
+    let context = &start::choose(context).await;
     let content = content(context).await.unwrap_or_else(|problem| refusal(&problem));
     Ok(html! {
         form.bar role="search" {
             (keyspace_choice(context))
             input type="search" name="prefix" value=(context.text("prefix")) placeholder="Key prefix" aria-label="Prefix";
             input type="search" name="pattern" value=(context.text("pattern")) placeholder="Pattern, such as user:*:cart" aria-label="Pattern";
+            @if shows_internal_rows(context) { input type="hidden" name="rows" value=(ALL_ROWS); }
             button.primary { "Find" }
         }
         (content)
     })
+}
+
+fn shows_internal_rows(context: &PageContext) -> bool {
+    context.text("rows") == ALL_ROWS
 }
 
 /// Returns the scan for the prefix and the pattern in the URL.
@@ -105,13 +116,25 @@ fn search(context: &PageContext) -> ScanRequest {
     let prefix = parameter("prefix");
     // End before each slot's internal rows, so that they fill no pages.
     let end = Bytes::from_static(if is_redis(context) && prefix.is_empty() { HEADS_END } else { b"" });
-    ScanRequest { prefix, end, pattern: parameter("pattern"), page_size: PAGE_KEYS.into(), ..Default::default() }
+    ScanRequest {
+        prefix,
+        end,
+        pattern: parameter("pattern"),
+        page_size: PAGE_KEYS.into(),
+        user_keys_only: !shows_internal_rows(context),
+        ..Default::default()
+    }
 }
 
 /// Returns a link to the current search with another prefix.
 fn search_link(context: &PageContext, prefix: &[u8]) -> String {
     let pattern = url::encode(context.bytes("pattern").unwrap_or_default());
-    format!("?keyspace={}&prefix={}&pattern={pattern}", url::encode(context.keyspace()), url::encode(prefix))
+    let rows = if shows_internal_rows(context) { ALL_ROWS } else { "" };
+    format!(
+        "?keyspace={}&prefix={}&pattern={pattern}&rows={rows}",
+        url::encode(context.keyspace()),
+        url::encode(prefix)
+    )
 }
 
 fn may_read(context: &PageContext, keyspace: u32, prefix: &[u8]) -> bool {
@@ -122,24 +145,21 @@ fn may_read(context: &PageContext, keyspace: u32, prefix: &[u8]) -> bool {
 pub(super) async fn count(context: &PageContext) -> Result<serde_json::Value, Problem> {
     let cursor = URL_SAFE_NO_PAD.decode(context.text("cursor")).map_err(|_| ServiceError::CursorMismatch)?.into();
     let scan = ScanRequest { cursor, count_only: true, keys_only: true, ..search(context) };
-    let page = context.call.read(context.keyspace(), |header| ScanRequest { header, ..scan.clone() }).await?;
+    let page = read_page(&context.call, context.keyspace(), &scan).await?;
     let count = page.count.unwrap_or(page.entries.len() as u64);
     Ok(serde_json::json!({ "count": count, "cursor": URL_SAFE_NO_PAD.encode(page.cursor) }))
 }
 
-/// Renders links to the prefixes that the user may read.
-fn starting_points(context: &PageContext, keyspace: u32) -> Html {
+/// Renders links to the prefixes that a limited user may read.
+fn readable_prefixes(context: &PageContext, keyspace: u32) -> Html {
     let prefixes: BTreeSet<_> = context.grants(Verb::Read, keyspace).map(|grant| &grant.prefix).collect();
-    empty(html! {
-        @if may_read(context, keyspace, b"") {
-            "Search by prefix or pattern, or " a href=(search_link(context, b"")) { "browse all keys" } "."
-        } @else if prefixes.is_empty() {
-            "You may not read the keys of this keyspace."
-        } @else {
-            "You may read the keys that begin with"
-            @for prefix in prefixes { " " a href=(search_link(context, prefix)) { code { (brief(prefix)) } } }
+    let names: Vec<_> = prefixes.iter().map(|prefix| show(prefix)).collect();
+    html! { @if !may_read(context, keyspace, b"") { p.dim {
+        "You may read the keys that begin with"
+        @for (prefix, label) in prefixes.iter().zip(key_labels(&names, CHARS_SHOWN)) {
+            " " a href=(search_link(context, prefix)) { code { (label) } }
         }
-    })
+    } } }
 }
 
 /// Renders the figures of an etcd keyspace. Its watchers need the observe permission.
@@ -163,36 +183,74 @@ async fn content(context: &PageContext) -> PageResult {
     }
     let routes = call.read(keyspace, |header| ListRoutesRequest { header }).await?;
     let id = routes.keyspace_id;
-    let here = format!("?keyspace={}", url::encode(keyspace));
-    let may_write = context.grants(Verb::Write, id).next().is_some();
-    let of = |entry: &KeyValue| format!("{here}&key={}", url::encode(&entry.key));
-    let buttons = |entry: &KeyValue| {
-        html! {
-            @if context.grants(Verb::Write, id).any(|grant| entry.key.starts_with(&grant.prefix)) {
-                @if collection(context, entry).is_none() { button data-form={ "key/edit" (of(entry)) } { "Edit" } }
-                button data-form={ "key/delete" (of(entry)) } { "Delete" }
-            }
-        }
-    };
     if let Some(key) = context.bytes("key") {
         let entry = keys::entry(call, keyspace, &Bytes::copy_from_slice(key), None).await?;
         let details = one(context, &entry).await?;
         let title = html! { code { (show(&name(context, &entry))) } };
-        return Ok(html! { (card(title, buttons(&entry), details)) (watch(context, "key", key)) });
+        return Ok(html! { (card(title, buttons(context, id, &entry), details)) (watch(context, "key", key)) });
     }
-    let new = html! { @if may_write { button data-form={ "key/new" (here) } { "New key" } } };
-    let Some(prefix) = context.bytes("prefix").filter(|prefix| !prefix.is_empty() || may_read(context, id, prefix))
-    else {
-        let store = if routes.is_etcd {
-            etcd_store(context).await
-        } else {
-            html! {}
-        };
-        return Ok(html! { (store) (card(keyspace, new, starting_points(context, id))) });
+    let prefix = context.bytes("prefix").unwrap_or_default();
+    let first_prefix = start::first_readable_prefix(context, keyspace);
+    let is_start = first_prefix.is_none_or(|first| first == prefix) && context.text("cursor").is_empty();
+    let store = if routes.is_etcd && is_start {
+        etcd_store(context).await
+    } else {
+        html! {}
     };
+    if first_prefix.is_none() {
+        let denial = empty("You may not read the keys of this keyspace.");
+        return Ok(html! { (store) (card(keyspace, new_button(context, id), denial)) });
+    }
+    let keys = browse_any_release(context, &routes, prefix).await.unwrap_or_else(|problem| refusal(&problem));
+    Ok(html! { (store) (readable_prefixes(context, id)) (keys) })
+}
+
+/// Returns the query that names a key.
+fn key_query(context: &PageContext, entry: &KeyValue) -> String {
+    format!("?keyspace={}&key={}", url::encode(context.keyspace()), url::encode(&entry.key))
+}
+
+fn may_write(context: &PageContext, keyspace: u32) -> bool {
+    context.grants(Verb::Write, keyspace).next().is_some()
+}
+
+fn new_button(context: &PageContext, keyspace: u32) -> Html {
+    let form = format!("key/new?keyspace={}", url::encode(context.keyspace()));
+    html! { @if may_write(context, keyspace) { button data-form=(form) { "New key" } } }
+}
+
+fn buttons(context: &PageContext, keyspace: u32, entry: &KeyValue) -> Html {
+    let query = key_query(context, entry);
+    html! {
+        @if context.grants(Verb::Write, keyspace).any(|grant| entry.key.starts_with(&grant.prefix)) {
+            @if collection(context, entry).is_none() { button data-form={ "key/edit" (query) } { "Edit" } }
+            button data-form={ "key/delete" (query) } { "Delete" }
+        }
+    }
+}
+
+/// Like [`browse`], but lists all rows while a node of an older release cannot omit the internal ones.
+async fn browse_any_release(context: &PageContext, routes: &ListRoutesResponse, prefix: &[u8]) -> PageResult {
+    let is_refused = |problem: &Problem| matches!(problem.0.cause, Some(ServiceError::Refused { .. }));
+    let browsed = browse(context, routes, prefix).await;
+    if shows_internal_rows(context) || !browsed.as_ref().is_err_and(is_refused) {
+        return browsed;
+    }
+    let mut context = context.clone();
+    context.set("rows", ALL_ROWS.as_bytes());
+    let keys = browse(&context, routes, prefix).await?;
+    Ok(
+        html! { p.notice.warn { "Internal rows are included, because a node of an older release cannot omit them." } (keys) },
+    )
+}
+
+/// Renders the prefix tree, and one page of the keys with `prefix`.
+async fn browse(context: &PageContext, routes: &ListRoutesResponse, prefix: &[u8]) -> PageResult {
+    let id = routes.keyspace_id;
     // The tree comes first, so that no uncharged values wait for its scans.
-    let tree = tree::render(context, &routes, prefix).await?;
-    let (mut entries, cursor) = keys::page(call, keyspace, search(context), context.text("cursor")).await?;
+    let tree = tree::render(context, routes, prefix).await?;
+    let (mut entries, cursor) =
+        keys::page(&context.call, context.keyspace(), search(context), context.text("cursor")).await?;
     // These rows hold the elements of collections.
     entries.retain(|entry| !(is_redis(context) && user_key(&entry.key).is_none()));
     entries.sort_by(|one, other| one.key.cmp(&other.key));
@@ -205,15 +263,19 @@ async fn content(context: &PageContext) -> PageResult {
     let types = types(context, &entries).await?;
     let table = Table::new("keys", entries)
         .rows_max(PAGE_KEYS.into())
-        .text("Key", |entry| html! { a href=(of(entry)) { code { (brief(&name(context, entry))) } } })
+        .key(
+            "Key",
+            |entry| show(&name(context, entry)),
+            |entry, key| html! { a href=(key_query(context, entry)) { code { (key) } } },
+        )
         .text("Type", |entry| known(types.get(&entry.key)))
         .prose("Value", |entry| match summaries.get(&entry.key).and_then(|summary| summary.preview.as_ref()) {
             Some(preview) => html! { code { (preview) } },
-            None => html! { a href=(of(entry)) { "Show" } },
+            None => html! { a href=(key_query(context, entry)) { "Show" } },
         })
         .right("Size", |entry| known(summaries.get(&entry.key).and_then(|summary| summary.size.as_ref())))
         .right("Expires", expiry)
-        .buttons(may_write, buttons)
+        .buttons(may_write(context, id), |entry| buttons(context, id, entry))
         .render(
             context,
             if cursor.is_some() {
@@ -224,8 +286,13 @@ async fn content(context: &PageContext) -> PageResult {
                 "No keys match. A pattern must match the whole key: try *text*."
             },
         );
-    let more =
-        html! { @if let Some(cursor) = cursor { a href=(context.with(&[("cursor", &cursor)])) { "Next page" } } (new) };
+    let (rows, toggle) =
+        if shows_internal_rows(context) { ("", "Hide internal rows") } else { (ALL_ROWS, "Show internal rows") };
+    let more = html! {
+        @if let Some(cursor) = cursor { a href=(context.with(&[("cursor", &cursor)])) { "Next page" } }
+        a href=(context.with(&[("rows", rows), ("cursor", "")])) title="The rows of leases, locks, consumer groups and replication" { (toggle) }
+        (new_button(context, id))
+    };
     Ok(html! { (watch(context, "prefix", prefix)) div.browser { (tree) (card(title, more, table)) } })
 }
 
@@ -336,8 +403,8 @@ pub(super) async fn form(verb: &str, context: &PageContext) -> Result<Option<For
 fn change_form(verb: &str, context: &PageContext, request: &str, entry: &KeyValue) -> Result<Option<Form>, Problem> {
     let key = &*entry.key;
     let form = |title, done| {
-        let description = html! { b { (brief(key)) } " will be " (done) ", unless another client changes it first." };
-        Form::new(format!("{title} {}", brief(key)), request, description)
+        let description = html! { b { (show(key)) } " will be " (done) ", unless another client changes it first." };
+        Form::new(format!("{title} {}", brief_name(key)), request, description)
             .on_conflict("Another client has changed or deleted this key. Close this dialog and reload the key.")
             .fixed("operations.0.key_base64 conditions.0.key_base64", STANDARD.encode(key))
             .fixed("conditions.0.version", entry.commit_timestamp.to_string())

@@ -1,10 +1,16 @@
 //! Small HTML components shared by the console's pages.
 
 use kv_view::human;
+use kv_view::text::{abbreviate, abbreviate_one, show};
 use maud::{Html, ToHtml, html};
 
 use super::context::PageContext;
 use crate::problem::Problem;
+
+/// Keys, names and values in lists are shortened to this length.
+pub(super) const CHARS_SHOWN: usize = 56;
+/// With more keyspaces, a text field replaces the drop-down list.
+const KEYSPACE_CHOICES_MAX: usize = 200;
 
 /// The severity of a status badge, worst first. Each has its own colour and shape.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +48,19 @@ pub(super) fn empty(text: impl ToHtml) -> Html {
 /// Renders the text, or a dash if it is missing.
 pub(super) fn known(text: Option<impl ToHtml>) -> Html {
     html! { @if let Some(text) = text { (text) } @else { span.dim { "–" } } }
+}
+
+/// Renders the keys of one list, shortened to the parts in which they differ. A shortened key has its whole text as a
+/// tooltip.
+pub(super) fn key_labels(keys: &[String], chars_max: usize) -> Vec<Html> {
+    let label =
+        |(key, short): (&String, String)| html! { @if *key == short { (key) } @else { abbr title=(key) { (short) } } };
+    keys.iter().zip(abbreviate(keys, chars_max)).map(label).collect()
+}
+
+/// Shortens a key or a name that is shown alone.
+pub(super) fn brief_name(name: &[u8]) -> String {
+    abbreviate_one(&show(name), CHARS_SHOWN)
 }
 
 pub(super) fn seconds(seconds: u64) -> Html {
@@ -111,12 +130,27 @@ pub(super) fn filter(context: &PageContext, hint: &str) -> Html {
 /// Renders a drop-down list of the visible keyspaces, or a text field if there are none or too many.
 pub(super) fn keyspace_choice(context: &PageContext) -> Html {
     html! {
-        @if (1..=200).contains(&context.keyspaces().count()) {
+        @if (1..=KEYSPACE_CHOICES_MAX).contains(&context.keyspaces().count()) {
             select name="keyspace" aria-label="Keyspace" {
                 @for name in context.keyspaces() { option selected[name == context.keyspace()] { (name) } }
             }
         } @else {
             input name="keyspace" aria-label="Keyspace" value=(context.keyspace()) size="12";
+        }
+    }
+}
+
+/// Like [`keyspace_choice`], for a page that shows all keyspaces by default.
+pub(super) fn keyspace_filter(context: &PageContext) -> Html {
+    let selected = context.text("keyspace");
+    html! {
+        @if context.keyspaces().count() <= KEYSPACE_CHOICES_MAX && !context.has_unlisted_keyspaces() {
+            select name="keyspace" aria-label="Keyspace" {
+                option value="" { "All keyspaces" }
+                @for name in context.keyspaces() { option selected[name == selected] { (name) } }
+            }
+        } @else {
+            input name="keyspace" aria-label="Keyspace" value=(selected) placeholder="Keyspace" size="12";
         }
     }
 }

@@ -5,16 +5,18 @@ use kv_proto::pb::admin::v1::{
 };
 use kv_view::activity::ActivityView;
 use kv_view::human;
-use kv_view::text::{shorten, show};
+use kv_view::text::show;
 use maud::html;
 
 use super::PageResult;
 use super::chart;
 use super::context::PageContext;
-use super::parts::{Tone, ago, card, empty, keyspace_choice, known, node_link, refusal, shard_link, state};
+use super::parts::{Tone, ago, card, empty, key_labels, keyspace_choice, known, node_link, refusal, shard_link, state};
 use super::table::Table;
 
 const ROWS: u32 = 8;
+const HOT_KEYS_SHOWN: usize = 3;
+const HOT_KEY_CHARS_SHOWN: usize = 32;
 /// The fewest requests for which a heat map is shown. Nodes sample 1 in 64, and fewer than ten samples are noise.
 const HEAT_REQUESTS_MIN: u64 = 640;
 
@@ -69,8 +71,9 @@ async fn lists(context: &PageContext) -> PageResult {
 
 fn busiest(shards: Vec<ShardLoad>) -> Table<'static, ShardLoad> {
     let keys = |shard: &ShardLoad| {
+        let names: Vec<_> = shard.keys.iter().take(HOT_KEYS_SHOWN).map(|key| show(&key.key)).collect();
         html! {
-            @for key in shard.keys.iter().take(3) { span.pair { code { (shorten(&show(&key.key), 32)) } " " b { (human::percent(key.share)) } } " " }
+            @for (key, label) in shard.keys.iter().zip(key_labels(&names, HOT_KEY_CHARS_SHOWN)) { span.pair { code { (label) } " " b { (human::percent(key.share)) } } " " }
             @if !shard.advice.is_empty() { p { (state(Tone::Warn, &shard.advice)) } }
         }
     };

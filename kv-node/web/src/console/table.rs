@@ -4,15 +4,17 @@ use kv_view::human::grouped;
 use maud::{Html, ToHtml, html};
 
 use super::context::PageContext;
-use super::parts::empty;
+use super::parts::{CHARS_SHOWN, empty, key_labels};
 
-type Cell<'a, T, R> = Box<dyn Fn(&T) -> R + 'a>;
+/// Renders a column's cells for the rows of one page.
+type Cells<'a, T> = Box<dyn Fn(&[T]) -> Vec<Html> + 'a>;
+type SortKey<'a, T> = Box<dyn Fn(&T) -> u64 + 'a>;
 
 struct Column<'a, T> {
     name: &'static str,
     class: Option<&'static str>,
-    cell: Cell<'a, T, Html>,
-    order: Option<Cell<'a, T, u64>>,
+    cells: Cells<'a, T>,
+    order: Option<SortKey<'a, T>>,
 }
 
 pub(super) struct Table<'a, T> {
@@ -38,7 +40,23 @@ impl<'a, T> Table<'a, T> {
         class: Option<&'static str>,
         cell: impl Fn(&T) -> R + 'a,
     ) -> Self {
-        self.columns.push(Column { name, class, cell: Box::new(move |row| cell(row).to_html()), order: None });
+        let cells = move |rows: &[T]| rows.iter().map(|row| cell(row).to_html()).collect();
+        self.columns.push(Column { name, class, cells: Box::new(cells), order: None });
+        self
+    }
+
+    /// Adds a column of keys or names. `cell` gets each one shortened to the parts in which it differs from the others.
+    pub(super) fn key(
+        mut self,
+        name: &'static str,
+        key: impl Fn(&T) -> String + 'a,
+        cell: impl Fn(&T, Html) -> Html + 'a,
+    ) -> Self {
+        let cells = move |rows: &[T]| {
+            let keys: Vec<String> = rows.iter().map(&key).collect();
+            rows.iter().zip(key_labels(&keys, CHARS_SHOWN)).map(|(row, label)| cell(row, label)).collect()
+        };
+        self.columns.push(Column { name, class: None, cells: Box::new(cells), order: None });
         self
     }
 
@@ -62,11 +80,16 @@ impl<'a, T> Table<'a, T> {
         show: fn(u64) -> R,
         number: impl Fn(&T) -> Option<u64> + Copy + 'a,
     ) -> Self {
-        let mut table = self.right(name, move |row| super::parts::known(number(row).map(show)));
-        if let Some(column) = table.columns.last_mut() {
-            column.order = Some(Box::new(move |row| number(row).unwrap_or(0)));
+        self.right(name, move |row| super::parts::known(number(row).map(show)))
+            .sortable(move |row| number(row).unwrap_or(0))
+    }
+
+    /// Lets the user sort by the last column that was added, in descending `order`.
+    pub(super) fn sortable(mut self, order: impl Fn(&T) -> u64 + 'a) -> Self {
+        if let Some(column) = self.columns.last_mut() {
+            column.order = Some(Box::new(order));
         }
-        table
+        self
     }
 
     pub(super) fn buttons(self, may: bool, cell: impl Fn(&T) -> Html + 'a) -> Self {
@@ -88,6 +111,8 @@ impl<'a, T> Table<'a, T> {
         let first = page * self.rows_max;
         let end = self.rows.len().min((page + 1) * self.rows_max);
         let turn = |page: usize| context.with(&[(&at, &page.to_string())]);
+        let rows = self.rows.get(first..end).unwrap_or_default();
+        let cells: Vec<Vec<Html>> = self.columns.iter().map(|column| (column.cells)(rows)).collect();
         html! {
             div.scroll { table id=(self.name) {
                 thead { tr { @for Column { name, class, order, .. } in &self.columns {
@@ -97,8 +122,10 @@ impl<'a, T> Table<'a, T> {
                         } @else { span { (name) } }
                     }
                 } } }
-                tbody { @for row in self.rows.iter().take(end).skip(first) {
-                    tr { @for column in &self.columns { td class=[column.class] { ((column.cell)(row)) } } }
+                tbody { @for row in 0..rows.len() {
+                    tr { @for (column, cells) in self.columns.iter().zip(&cells) {
+                        td class=[column.class] { @if let Some(cell) = cells.get(row) { (cell) } }
+                    } }
                 } }
             } }
             @if last >= self.rows_max { footer {

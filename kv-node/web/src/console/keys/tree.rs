@@ -13,13 +13,14 @@ use kv_proto::keys::prefix_end;
 use kv_proto::pb::v1::{ListRoutesResponse, ScanRequest};
 use kv_proto::redis_rows::user_key;
 use kv_view::human;
-use maud::html;
+use kv_view::text::show;
+use maud::{Html, html};
 
-use super::{brief, is_redis, may_read, search, search_link};
+use super::{is_redis, may_read, search, search_link};
 use crate::console::PageResult;
 use crate::console::context::PageContext;
-use crate::console::parts::card;
-use crate::console::scan::{BoundedScan, PAGE_KEYS};
+use crate::console::parts::{CHARS_SHOWN, brief_name, card, key_labels};
+use crate::console::scan::{BoundedScan, Budget, PAGE_KEYS};
 use crate::problem::Problem;
 
 const BRANCHES_SHOWN: usize = 50;
@@ -47,9 +48,11 @@ struct Level {
 impl Level {
     async fn read(context: &PageContext, prefix: &[u8], is_ordered: bool) -> Result<Self, Problem> {
         let mut level = Self::default();
-        let mut scan = BoundedScan::new(ScanRequest { keys_only: true, ..search(context) });
+        let budget = Budget::new();
+        let mut scan =
+            BoundedScan::new(context.keyspace(), ScanRequest { keys_only: true, ..search(context) }, &budget);
         let is_redis = is_redis(context);
-        while let Some(page) = scan.page(context).await? {
+        while let Some(page) = scan.page(&context.call).await? {
             for entry in &page {
                 let name = if is_redis { user_key(&entry.key) } else { Some(entry.key.clone()) };
                 let Some(name) = name else { continue };
@@ -92,21 +95,25 @@ pub(super) async fn render(context: &PageContext, routes: &ListRoutesResponse, p
     branches.truncate(BRANCHES_SHOWN);
     branches.sort_by(|one, other| one.0.cmp(&other.0));
 
-    let row = |own: &[u8], parent: &[u8], count: Option<KeyCount>| {
+    let row = |own: &[u8], label: Html, count: Option<KeyCount>| {
         html! { a href=(search_link(context, own)) aria-current=[(own == prefix).then_some("true")] {
-            @if own.is_empty() { "All keys" } @else { code { (brief(own.strip_prefix(parent).unwrap_or(own))) } }
+            @if own.is_empty() { "All keys" } @else { code { (label) } }
             @if let Some(count) = count {
                 @let is_partial = is_sample || count.was_skipped;
                 span data-partial[is_partial] { (human::grouped(count.keys)) @if is_partial { "+" } }
             }
         } }
     };
-    let mut tree = html! { @for (branch, count) in &branches { li { (row(branch, prefix, Some(*count))) } } };
+    let names: Vec<_> =
+        branches.iter().map(|(branch, _)| show(branch.strip_prefix(prefix).unwrap_or(branch))).collect();
+    let labels = key_labels(&names, CHARS_SHOWN);
+    let mut tree = html! { @for ((branch, count), label) in branches.iter().zip(labels) { li { (row(branch, label, Some(*count))) } } };
     let mut path = vec![prefix];
     path.extend(ancestors(prefix).filter(|own| may_read(context, routes.keyspace_id, own)).take(ANCESTORS_SHOWN));
     for (index, own) in path.iter().enumerate() {
         let parent = path.get(index + 1).copied().unwrap_or_default();
-        tree = html! { li { (row(own, parent, (index == 0).then_some(total))) ul { (tree) } } };
+        let label = html! { (brief_name(own.strip_prefix(parent).unwrap_or(own))) };
+        tree = html! { li { (row(own, label, (index == 0).then_some(total))) ul { (tree) } } };
     }
     let count = html! { @if is_sample || total.was_skipped { button data-count { "Count all" } } };
     let content = html! {
