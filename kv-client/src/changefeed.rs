@@ -79,7 +79,7 @@ impl ChangeFeed {
     /// # Errors
     /// If the cluster does not respond, or has compacted the position: see [`crate::Error::is_position_collected`].
     pub async fn open(keyspace: Keyspace, position: WatchPosition) -> Result<Self> {
-        let watch = keyspace.watch().after(position).await?;
+        let watch = keyspace.watch().own_stream().after(position).await?;
         Ok(Self { keyspace, watch, barrier: Barrier::Unset, is_keys_only: false })
     }
 
@@ -90,7 +90,7 @@ impl ChangeFeed {
     pub async fn keys_until_now(keyspace: Keyspace, position: WatchPosition) -> Result<Self> {
         // The barrier comes first, so that the watch passes it while catching up.
         let timestamp = barrier_timestamp(&keyspace).await?;
-        let watch = keyspace.watch().keys_only().after(position.clone()).await?;
+        let watch = keyspace.watch().own_stream().keys_only().after(position.clone()).await?;
         Ok(Self { keyspace, watch, barrier: Barrier::Set(Resolved { timestamp, position }), is_keys_only: true })
     }
 
@@ -102,7 +102,7 @@ impl ChangeFeed {
     /// # Errors
     /// As for [`ChangeFeed::open`].
     pub async fn reopen(&mut self) -> Result<()> {
-        let watch = self.keyspace.watch().after(self.position());
+        let watch = self.keyspace.watch().own_stream().after(self.position());
         self.watch = if self.is_keys_only { watch.keys_only() } else { watch }.await?;
         Ok(())
     }

@@ -15,7 +15,7 @@ use kv_proto::pb::v1 as pb;
 use tokio::time::Instant;
 
 use crate::budget::Budget;
-use crate::connection::NodePool;
+use crate::connection::{NodePool, WatchStreams};
 use crate::routes::Routes;
 use crate::session::WriteSequencer;
 
@@ -34,6 +34,7 @@ pub(crate) struct Timeouts {
 /// The state that all handles of one client share.
 pub(crate) struct Core {
     pub(crate) pool: NodePool,
+    pub(crate) watch_streams: WatchStreams,
     pub(crate) timeouts: Timeouts,
     pub(crate) budget: Budget,
     /// Numbers cross-shard writes.
@@ -52,11 +53,18 @@ pub(crate) struct Core {
 impl Core {
     pub(crate) fn new(pool: NodePool, endpoints: Vec<Arc<str>>, timeouts: Timeouts, cluster: Option<Arc<str>>) -> Self {
         let cluster = cluster.map_or_else(OnceLock::new, OnceLock::from);
-        let budget = Budget::new();
-        let sequencer = WriteSequencer::new();
-        let answered = AtomicUsize::new(0);
-        let last_routes = ArcSwapOption::empty();
-        Self { pool, timeouts, budget, sequencer, endpoints, answered, last_routes, cluster, seen: AtomicU64::new(0) }
+        Self {
+            pool,
+            watch_streams: WatchStreams::default(),
+            timeouts,
+            budget: Budget::new(),
+            sequencer: WriteSequencer::new(),
+            endpoints,
+            answered: AtomicUsize::new(0),
+            last_routes: ArcSwapOption::empty(),
+            cluster,
+            seen: AtomicU64::new(0),
+        }
     }
 
     /// Returns the addresses for a request that any node can serve: connected nodes first and unreachable ones last,

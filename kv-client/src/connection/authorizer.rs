@@ -41,6 +41,11 @@ impl<'a> Authorizer<'a> {
         self.sent.as_ref().filter(|_| self.credentials.rotates())
     }
 
+    /// Records the token of an attempt on a stream that was already open.
+    pub(crate) fn used(&mut self, token: Option<Arc<Token>>) {
+        self.sent = token;
+    }
+
     /// Succeeds if the failed attempt is to be repeated: the node refused its token, and there is another one.
     pub(crate) async fn recover(&mut self, failure: Status) -> Result<(), Status> {
         let may_repeat = failure.code() == Code::Unauthenticated && self.repeats < REAUTHENTICATIONS_MAX;

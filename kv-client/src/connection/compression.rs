@@ -21,7 +21,7 @@ use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::transport::Channel;
 
 /// Returns the client with which to open a stream.
-pub(crate) fn stream_client(channel: Channel, compression: bool) -> KvServiceClient<NegotiatingChannel> {
+pub(super) fn stream_client(channel: Channel, compression: bool) -> KvServiceClient<NegotiatingChannel> {
     let client = KvServiceClient::new(NegotiatingChannel { channel, compression })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -29,7 +29,7 @@ pub(crate) fn stream_client(channel: Channel, compression: bool) -> KvServiceCli
 }
 
 /// A channel whose calls offer compression if `compression` is set.
-pub(crate) struct NegotiatingChannel {
+pub(super) struct NegotiatingChannel {
     channel: Channel,
     compression: bool,
 }

@@ -153,6 +153,16 @@ impl Credentials {
         }))
     }
 
+    /// Returns whether a new request would still carry this token.
+    pub(super) fn is_current(&self, token: &Token) -> bool {
+        match self.0.as_deref() {
+            Some(CredentialSource::Password { login, .. }) => {
+                login.lock().as_ref().is_some_and(|login| login.is_usable() && login.token.header == token.header)
+            }
+            Some(CredentialSource::Rotating(_) | CredentialSource::Text(_)) | None => !token.is_superseded(),
+        }
+    }
+
     /// Waits until a token file or provider has given its first token.
     pub(super) async fn load_first_token(&self, deadline: Instant) -> Result<(), ServiceError> {
         let Some(source) = self.source() else { return Ok(()) };

@@ -7,6 +7,8 @@
 //!
 //! Not here: choosing a node (`choice`) and retrying (`retry`).
 
+mod watch_streams;
+mod watch_inboxes;
 mod pool;
 
 mod pipeline;
@@ -26,7 +28,6 @@ mod token;
 mod error;
 
 pub use calls::{pipeline_call, pipeline_reply};
-pub(crate) use compression::stream_client;
 pub use credentials::Credentials;
 pub(crate) use credentials::REAUTHENTICATIONS_MAX;
 pub use error::{CallError, CallFailure, ConnectionError};
@@ -39,3 +40,4 @@ pub use pool::{NodeConnection, NodePool, is_here};
 #[doc(hidden)] // Public for the conformance test driver.
 pub use token::USER_CHANGED;
 pub(crate) use token::{Token, user_changed};
+pub(crate) use watch_streams::{Subscription, WatchStreams, WatchTarget};

@@ -31,6 +31,7 @@ use self::tenant_streams::TenantStreams;
 use super::authorizer::Authorizer;
 use super::calls::{pipeline_call, pipeline_reply};
 use super::circuit::{Admission, Circuit, WAIT_MIN};
+use super::credentials::Credentials;
 use super::error::{CREDENTIALS_WITHOUT_TLS, CallError, CallFailure, ConnectionError};
 use super::options::ConnectionOptions;
 use super::pipeline::{Link, Reader, describe};
@@ -102,6 +103,10 @@ impl NodePool {
     /// Returns whether streams offer compression.
     pub(crate) fn compression(&self) -> bool {
         self.0.options.compression
+    }
+
+    pub(super) fn credentials(&self) -> &Credentials {
+        &self.0.options.credentials
     }
 
     /// Authenticates one call that is not pipelined.

@@ -3,7 +3,7 @@
 //! Invariants: each change of a key is delivered exactly once and in order, or the stream ends with an error; the
 //! changes of one request in one shard are delivered together.
 //!
-//! Not here: the server side (kv-node's `watch`).
+//! Not here: the stream that watches share (`connection::watch_streams`); the server side (kv-node's `watch`).
 
 mod commit;
 mod search;
@@ -19,24 +19,22 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
+use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::start_watch::Keys;
-use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::positions::Positions;
 use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
-use tonic::{Code, Status, Streaming};
+use tonic::Code;
 
 pub use self::commit::{Commit, Event};
 use self::search::{Search, is_behind, next_attempt_timeout};
-use crate::connection::{CallFailure, ConnectionError, NodePool, stream_client};
+use crate::connection::{CallFailure, ConnectionError, Subscription, WatchTarget};
+use crate::core::Core;
 use crate::data::{Data, Entry};
 use crate::error::{Error, Result};
 use crate::execute::Deadline;
@@ -47,6 +45,9 @@ use crate::scope::Scope;
 /// The first backoff between rounds of reconnection attempts. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// An upper bound on the size of a request besides its `StartWatch`.
+const REQUEST_OVERHEAD_BYTES: usize = 32;
 
 /// Watches keys. Resolves to a stream of all changes that are committed from then on.
 ///
@@ -77,6 +78,7 @@ pub struct Watch {
     only: Option<EventFilter>,
     after: Positions,
     after_version: Option<Timestamp>,
+    shares_stream: bool,
     timeout: Option<Duration>,
 }
 
@@ -132,6 +134,7 @@ impl Watch {
             only: None,
             after,
             after_version: None,
+            shares_stream: true,
             timeout: None,
         }
     }
@@ -157,6 +160,12 @@ impl Watch {
     /// Restricts the watch to keys in these hash slots.
     pub(crate) fn slots(mut self, slots: Slots) -> Self {
         self.slots = Some(slots);
+        self
+    }
+
+    /// Opens a gRPC stream for this watch alone, so that a slow reader of many changes never has to restart it.
+    pub(crate) fn own_stream(mut self) -> Self {
+        self.shares_stream = false;
         self
     }
 
@@ -214,7 +223,6 @@ impl Watch {
             broken: broken.clone(),
             received: None,
             ready: VecDeque::new(),
-            begun: Vec::new(),
         };
         watching.open(Some(deadline)).await?;
         let commits = stream::try_unfold(watching, |mut watching| async move {
@@ -238,24 +246,15 @@ impl DisconnectedSince {
     }
 }
 
-/// The open gRPC stream of a watch.
-struct OpenStream {
-    answers: Streaming<pb::WatchResponse>,
-    /// Keeps the request half open, without which the node ends the stream.
-    _requests: mpsc::Sender<pb::WatchRequest>,
-}
-
 /// The state behind a [`WatchStream`].
 struct WatchState {
     watch: Watch,
     /// The positions up to which the caller has received changes.
     positions: Arc<Mutex<Positions>>,
     broken: DisconnectedSince,
-    received: Option<OpenStream>,
+    received: Option<Subscription>,
     /// Commits that the caller has not yet taken, each with the position after it.
     ready: VecDeque<(Commit, Option<(KeyRange, Timestamp)>)>,
-    /// The changes of a partly received commit.
-    begun: Vec<pb::KeyChange>,
 }
 
 impl WatchState {
@@ -270,12 +269,12 @@ impl WatchState {
                 }
                 return Ok(commit);
             }
-            let Some(received) = &mut self.received else {
+            let Some(received) = &self.received else {
                 self.open(None).await?;
                 continue;
             };
-            let answer = self.watch.scope.core.pool.unless_closed(received.answers.message()).await;
-            match answer.and_then(|answer| answer.ok()).flatten().and_then(|received| received.response) {
+            let answer = self.watch.scope.core.pool.unless_closed(received.receive()).await;
+            match answer.and_then(|answer| answer.ok()).flatten() {
                 Some(Response::Changes(changes)) => self.take_in(changes),
                 Some(Response::Started(_) | Response::Blocked(_)) => {}
                 Some(Response::Ended(failure)) => {
@@ -291,22 +290,17 @@ impl WatchState {
         }
     }
 
-    /// Drops the stream and any partial commit, which the next node sends again in full.
+    /// Drops the subscription, after a failure or because its buffer was full. The watch then resumes at its position.
     fn broken(&mut self) {
-        (self.received, self.begun) = (None, Vec::new());
+        self.received = None;
         self.broken.0.lock().get_or_insert_with(Instant::now);
     }
 
-    fn take_in(&mut self, pb::WatchChanges { changes, position, goes_on, timestamp }: pb::WatchChanges) {
+    fn take_in(&mut self, pb::WatchChanges { changes, position, timestamp, .. }: pb::WatchChanges) {
         self.watch.scope.core.note_seen(timestamp);
-        self.begun.extend(changes);
-        if goes_on {
-            return;
-        }
         let position = position
             .and_then(|received| Some((KeyRange::new(received.start, received.end)?, Timestamp(received.place))));
-        let all = std::mem::take(&mut self.begun);
-        for commit in all.chunk_by(|one, other| one.place == other.place) {
+        for commit in changes.chunk_by(|one, other| one.place == other.place) {
             let place = commit.first().map_or(0, |change| change.place);
             let after = position.as_ref().map(|(range, _)| (range.clone(), Timestamp(place)));
             let before = commit.iter().filter(|_| self.watch.previous);
@@ -385,7 +379,6 @@ impl WatchState {
 
     async fn ask(&mut self, address: &Arc<str>, until: Instant) -> std::result::Result<(), CallFailure> {
         let core = &self.watch.scope.core;
-        let channel = core.member(address, until).await?;
         let header = pb::RequestHeader {
             cluster_id: core.cluster_name().to_owned(),
             keyspace: self.watch.scope.wire_name(),
@@ -404,17 +397,7 @@ impl WatchState {
             slots: self.watch.slots.map(Slots::to_pb),
             credit_bytes: 0,
         };
-        let start = pb::WatchRequest { watch_id: 1, request: Some(Request::Start(start)) };
-        let asked = start_stream(&core.pool, channel, start, until);
-        let late = || ServiceError::DeadlineExceeded { stage: "transport".to_owned(), outcome: Outcome::NotApplied };
-        let (received, first) = match timeout_at(until, asked).await {
-            Ok(asked) => asked.map_err(|status| {
-                let received = Explained::from_status(&status);
-                let lost = ConnectionError::Lost { address: address.clone(), why: received.to_string(), sent: true };
-                if received.error.is_broken_connection() { lost.into() } else { CallFailure::Service(received) }
-            })?,
-            Err(_) => return Err(late().into()),
-        };
+        let (received, first) = subscribe(core, address, start, self.watch.shares_stream, until).await?;
         match first {
             Some(Response::Started(started)) if after_timestamp != 0 && started.after_timestamp != after_timestamp => {
                 Err(super::unsupported("start a watch at a version").into())
@@ -430,40 +413,51 @@ impl WatchState {
                 core.answered(address);
                 Ok(())
             }
-            Some(Response::Ended(failure)) => Err(CallFailure::Service(Explained::from_failure(failure))),
-            Some(Response::Changes(_) | Response::Blocked(_)) | None => Err(late().into()),
+            Some(Response::Changes(_) | Response::Blocked(_) | Response::Ended(_)) | None => Err(late()),
         }
     }
 }
 
-/// Opens the stream of one watch and reads its first response. If the node refuses the token, this is repeated with a
-/// new one.
-async fn start_stream(
-    pool: &NodePool,
-    channel: Channel,
-    start: pb::WatchRequest,
+fn late() -> CallFailure {
+    ServiceError::DeadlineExceeded { stage: "transport".to_owned(), outcome: Outcome::NotApplied }.into()
+}
+
+/// Starts a watch at one node and reads its first response. If the node refuses the token, this is repeated with a new
+/// one.
+async fn subscribe(
+    core: &Arc<Core>,
+    address: &Arc<str>,
+    start: pb::StartWatch,
+    is_shared: bool,
     deadline: Instant,
-) -> std::result::Result<(OpenStream, Option<Response>), Status> {
-    let mut client = stream_client(channel.clone(), pool.compression());
-    let mut authorizer = pool.authorizer(deadline);
+) -> std::result::Result<(Subscription, Option<Response>), CallFailure> {
+    if start.encoded_len() + REQUEST_OVERHEAD_BYTES > MESSAGE_BYTES_MAX {
+        // An oversized message would end the stream of all other watches.
+        let why = format!("exceeds the message limit of {MESSAGE_BYTES_MAX} bytes");
+        return Err(ServiceError::invalid("request", why).into());
+    }
+    let mut authorizer = core.pool.authorizer(deadline);
     loop {
-        let (requests, sent) = mpsc::channel(1);
-        // The new channel has capacity for this request.
-        let _ = requests.try_send(start.clone());
-        let request = authorizer.request(&channel, ReceiverStream::new(sent)).await?;
-        let failure = match client.watch(request).await {
-            Ok(response) => {
-                let mut answers = response.into_inner();
-                match answers.message().await?.and_then(|first| first.response) {
-                    Some(Response::Ended(failure)) if Code::from_i32(failure.code) == Code::Unauthenticated => {
-                        Status::from(Explained::from_failure(failure))
-                    }
-                    first => return Ok((OpenStream { answers, _requests: requests }, first)),
-                }
-            }
-            Err(failure) => failure,
+        let link = core.pool.get(address).link(deadline).await?;
+        let checked = {
+            let core = Arc::clone(core);
+            let address = Arc::clone(address);
+            // Other watches may wait for this check, with later deadlines.
+            async move { core.member(&address, deadline.max(Instant::now() + core.timeouts.attempt)).await }
         };
-        authorizer.recover(failure).await?;
+        let target = WatchTarget { pool: &core.pool, address, link: &link, is_shared };
+        let subscription = core.watch_streams.subscribe(target, start.clone(), checked);
+        let refusal = match timeout_at(deadline, subscription.receive()).await.map_err(|_| late())? {
+            Ok(Some(Response::Ended(failure))) => Explained::from_failure(failure),
+            Ok(first) => return Ok((subscription, first)),
+            Err(CallFailure::Service(refusal)) => refusal,
+            Err(lost @ CallFailure::Connection(_)) => return Err(lost),
+        };
+        if refusal.error.code() != Code::Unauthenticated {
+            return Err(refusal.into());
+        }
+        authorizer.used(subscription.token());
+        authorizer.recover(refusal.into()).await.map_err(|status| Explained::from_status(&status))?;
     }
 }
 
@@ -482,6 +476,9 @@ fn event(change: pb::KeyChange) -> Option<Event> {
 
 /// The changes of the watched keys, one commit at a time. If its node fails, the stream resumes at another node,
 /// however long that takes.
+///
+/// A client's watches share one gRPC stream per node. An unread watch buffers about 2 MiB of changes, and delays no
+/// other watch. When it is read again, it resumes at its position.
 ///
 /// The stream fails if its position was compacted meanwhile: see [`Error::is_position_collected`]. It fails with
 /// `CLUSTER_MISMATCH` if the cluster was replaced, or with [`Error::Connection`] if the new cluster has another CA.
