@@ -34,7 +34,7 @@ use crate::resend::{RESEND_TIMEOUT, ResendWindow};
 use crate::retry::{Attempt, Decision, RetryStep, decide};
 use crate::root_cause::FailureHistory;
 use crate::routes::{Routes, ShardRoute};
-use crate::scope::Scope;
+use crate::scope::{Identity, Scope};
 use crate::session::{Write, WriteSequencer};
 
 /// The longest first attempt of a maintenance request. It covers a snapshot on disks that take two seconds to sync.
@@ -326,7 +326,7 @@ impl Scope {
                 began,
                 seen_timestamp,
                 link: self.link,
-                keyspace_identity: self.identity,
+                keyspace_identity: self.identity.and_then(Identity::to_pb),
                 trace: crate::trace::current(),
                 ..header(cluster, deadline)
             };

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use kv_proto::ids::LeaseId;
-use kv_proto::pb::v1::KeyspaceIdentity;
 use kv_proto::timestamp::Timestamp;
 
 use crate::cached::CacheRequest;
@@ -23,7 +22,7 @@ use crate::requests::{
     RunTransaction, Scan, Snapshot, SnapshotGuard, TakeSnapshot, Watch, after, at,
 };
 use crate::routes::Routes;
-use crate::scope::Scope;
+use crate::scope::{Identity, Scope};
 
 /// A keyspace of the cluster. Cheap to clone; all clones share one route cache.
 ///
@@ -53,7 +52,7 @@ impl Keyspace {
     #[doc(hidden)] // Public for kvctl and its libraries.
     #[must_use]
     pub fn bound_to(&self, routes: &Routes) -> Self {
-        let identity = routes.generation().map(|generation| KeyspaceIdentity { id: routes.keyspace().0, generation });
+        let identity = routes.generation().map(|_| Identity::of(routes));
         Self(Scope::new(Arc::clone(&self.0.core), Arc::clone(&self.0.name), self.0.link, identity))
     }
 

@@ -26,7 +26,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::data::{Entry, TimeToLive};
 use crate::error::{Error, Result};
-use crate::requests::{Batch, BatchResult, Delete, Expire, GetTimeToLive, Scan, leased};
+use crate::requests::{Batch, BatchResult, Delete, Expire, GetTimeToLive, Scan, Transaction, leased};
 use crate::scope::Scope;
 
 /// The number of renewals per TTL.
@@ -249,6 +249,11 @@ impl Lease {
     /// Adds the condition that the lease still exists to a batch. The cluster checks it at commit.
     pub fn guard(&self, batch: Batch) -> Batch {
         batch.require_exists(self.id.key())
+    }
+
+    /// Makes a transaction in the lease's keyspace fail with `REFUSED` unless this lease is still alive at its commit.
+    pub fn guard_transaction(&self, transaction: &Transaction) {
+        transaction.require_exists(self.id.key());
     }
 
     /// Returns whether the lease is certainly alive now. It may expire right afterwards; see [`Lease::guard`].

@@ -27,7 +27,7 @@ pub(crate) use self::claims::read as read_claims;
 pub use self::claims::{LockClaim, LockMode};
 use crate::error::{Error, Result};
 use crate::lease::{KeepAlive, Validity};
-use crate::requests::{Batch, BatchResult, Commit, Delete, Event, Scan, Watch, leased};
+use crate::requests::{Batch, BatchResult, Commit, Delete, Event, Scan, Transaction, Watch, leased};
 use crate::scope::Scope;
 
 /// The default TTL of a claim.
@@ -319,6 +319,11 @@ impl Lock {
     /// it at commit.
     pub fn guard(&self, batch: Batch) -> Batch {
         batch.require_version(&self.claim.key, self.claim.token)
+    }
+
+    /// Makes a transaction in the lock's keyspace fail with `REFUSED` unless this lock is still held at its commit.
+    pub fn guard_transaction(&self, transaction: &Transaction) {
+        transaction.require_version(&self.claim.key, self.claim.token);
     }
 
     /// Returns whether the lock is certainly held now. It may expire right afterwards; see [`Lock::guard`].

@@ -258,7 +258,7 @@ impl Batch {
 
     async fn run(self) -> Result<BatchResult> {
         let deadline = self.scope.deadline(self.timeout);
-        write(&self.scope, Spans::Any, 0, &self.conditions, &self.operations, deadline).await
+        write(&self.scope, Spans::Any, &self.conditions, &self.operations, deadline).await
     }
 }
 
@@ -285,18 +285,17 @@ fn end_of_range(condition: &pb::Condition) -> Option<&Bytes> {
     Some(if before.is_empty() { &LAST } else { before })
 }
 
-pub(super) async fn write(
+async fn write(
     scope: &Scope,
     spans: Spans,
-    reserve: u64,
     conditions: &[pb::Condition],
     operations: &[pb::WriteOperation],
     deadline: Deadline,
 ) -> Result<BatchResult> {
-    Ok(write_with_values(scope, spans, reserve, conditions, operations, deadline).await?.result)
+    Ok(write_with_values(scope, spans, 0, conditions, operations, deadline).await?.result)
 }
 
-async fn write_with_values(
+pub(super) async fn write_with_values(
     scope: &Scope,
     spans: Spans,
     reserve: u64,
@@ -428,7 +427,7 @@ async fn write_in_order(scope: &Scope, spans: Spans, parts: Vec<Part>, deadline:
     let mut parts = parts.into_iter();
     while let Some(part) = parts.next() {
         let (positions, operations): (Vec<_>, Vec<_>) = part.into_iter().unzip();
-        match write(scope, spans, 0, &[], &operations, deadline).await {
+        match write(scope, spans, &[], &operations, deadline).await {
             // The shard was split first, so regroup this part and the later ones.
             Err(Error::Service { error: ServiceError::CrossShard { .. }, outcome: Outcome::NotApplied, .. }) => {
                 return (done, positions.into_iter().zip(operations).chain(parts.flatten()).collect());

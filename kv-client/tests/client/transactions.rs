@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use kv_client::{Client, Error, Outcome, Transaction};
+use kv_client::{Client, Error, Outcome, ServiceError, Transaction};
 use kv_spec::fake::Fake;
 
 /// Runs a transaction that reads `a` and `b`. In its first run, another client overwrites both keys between the two
@@ -130,4 +130,83 @@ async fn after_consecutive_conflicts_on_a_key_a_transaction_queues_before_it_com
     assert_eq!(update(&cluster, &client, false).await, (1, 1, 2), "a valid run is not repeated");
     assert_eq!(update(&cluster, &client, false).await, (1, 1, 1), "the key is no longer hot");
     assert_eq!(client.get("hot").await.unwrap().unwrap().value, "own");
+}
+
+#[tokio::test]
+async fn a_violated_bound_or_a_failed_requirement_writes_nothing_and_is_not_retried() {
+    let cluster = Fake::hashed(1, 1);
+    let client = cluster.client().await;
+    client.put("stock", "1").await.unwrap();
+    let runs = &AtomicU32::new(0);
+    let sell = |amount: i64, required: &'static str| {
+        client.transaction(move |t: Transaction| async move {
+            runs.fetch_add(1, Ordering::Relaxed);
+            t.require_exists(required);
+            t.put("order", amount.to_string());
+            t.add("sold", amount, ..);
+            t.add("stock", -amount, 0..);
+            Ok::<_, Error>(())
+        })
+    };
+    let violation = sell(2, "stock").checked().await.unwrap().unwrap_err();
+    assert_eq!((&violation.key[..], violation.operation, violation.current), (&b"stock"[..], 1, 1));
+    for (amount, required, cause) in [(2, "stock", "the minimum is 0"), (1, "till", "condition on key \"till\"")] {
+        let error = sell(amount, required).versioned().await.unwrap_err();
+        assert!(matches!(error.service(), Some(ServiceError::Refused { why, .. }) if why.contains(cause)), "{error}");
+    }
+    assert_eq!(client.batch_get(["order", "sold"]).await.unwrap(), [None, None]);
+    assert!(sell(1, "stock").checked().await.unwrap().is_ok());
+    assert_eq!(client.get("stock").await.unwrap().unwrap().value, "0");
+    assert_eq!(runs.load(Ordering::Relaxed), 4);
+}
+
+#[tokio::test]
+async fn a_key_that_is_added_to_cannot_be_used_otherwise() {
+    let cluster = Fake::ranged(1, &[]);
+    let client = cluster.client().await;
+    for steps in ["add get", "add scan", "add keep", "add put", "add delete", "put add", "delete add", "get add add"] {
+        let ended = client.transaction(move |t: Transaction| async move {
+            t.put("other", steps);
+            for step in steps.split(' ') {
+                match step {
+                    "add" => t.add("n", 1, ..),
+                    "get" => _ = t.get("n").await?,
+                    "scan" => _ = t.scan().start("m").await?,
+                    "keep" => t.put_keeping_ttl("n", "5").await?,
+                    "put" => t.put("n", "5"),
+                    _ => t.delete("n"),
+                }
+            }
+            Ok::<_, Error>(())
+        });
+        let reason = ended.await.err().map(|error| error.service().unwrap().reason());
+        let stored = client.batch_get(["n", "other"]).await.unwrap();
+        let stored: Vec<_> = stored.iter().flatten().map(|entry| text(&entry.value)).collect();
+        if steps == "get add add" {
+            assert_eq!((reason, stored), (None, vec!["2".to_owned(), steps.to_owned()]));
+        } else {
+            assert_eq!((reason, stored), (Some("INVALID_REQUEST"), vec![]), "{steps}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_that_runs_out_of_time_after_a_conflict_says_so() {
+    let cluster = Fake::hashed(1, 1);
+    let client = &cluster.client().await;
+    let runs = &AtomicU32::new(0);
+    let contended = client.transaction(move |t: Transaction| async move {
+        t.get("hot").await?;
+        if runs.fetch_add(1, Ordering::Relaxed) == 2 {
+            // The paused clock jumps to the deadline.
+            tokio::time::pause();
+            std::future::pending::<()>().await;
+        }
+        client.put("hot", "other").await?;
+        t.put("hot", "own");
+        Ok::<_, Error>(())
+    });
+    let error = contended.timeout(kv_tier::HANG_TIMEOUT).versioned().await.unwrap_err();
+    assert!(matches!(error, Error::DeadlineExceeded { outcome: Outcome::NotApplied, attempts: 3, .. }), "{error}");
+    assert!(error.to_string().contains("conflicted with concurrent writes in 2 runs"), "{error}");
 }

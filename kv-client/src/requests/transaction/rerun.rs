@@ -4,7 +4,6 @@
 //!
 //! Not here: counting the conflicts of each key (`hot_keys`).
 
-use std::future::IntoFuture as _;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +11,7 @@ use futures::future::try_join_all;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::pipeline_call::Request;
 
-use super::Transaction;
+use super::{RunSnapshot, Transaction};
 use crate::data::{Consistency, Data, Entry};
 use crate::error::{Error, Result};
 use crate::execute::{Deadline, Kind, Operation, Target};
@@ -34,16 +33,17 @@ impl Transaction {
     }
 
     async fn prepare_rerun(&self, prefetch_timeout: Duration) -> Result<Self> {
-        let next = Self::new(&self.scope, self.deadline);
+        let next = Self::new(&self.scope, self.contention);
         let ((keys, ranges), writes) = {
             let state = self.state.lock();
-            (state.needed(), !state.writes.is_empty())
+            (state.needed(), !state.is_read_only())
         };
         if !writes {
-            let left = self.deadline.remaining();
+            let left = self.deadline().remaining();
+            let scope = self.scope.bound_to_known_routes();
             // Without a snapshot, rerun optimistically.
-            let snapshot = TakeSnapshot::new(&self.scope).keep(left).timeout(left.min(RERUN_PREPARATION_TIMEOUT)).await;
-            return Ok(Self { at: snapshot.ok().map(|snapshot| snapshot.timestamp()), ..next });
+            let taken = TakeSnapshot::new(&scope).keep(left).timeout(left.min(RERUN_PREPARATION_TIMEOUT)).await;
+            return Ok(Self { snapshot: taken.ok().map(|taken| RunSnapshot { at: taken.timestamp(), scope }), ..next });
         }
         if keys.len() + ranges.len() > RESERVED_KEYS_MAX {
             return Ok(next);
@@ -52,8 +52,9 @@ impl Transaction {
         // The queue is advisory, so continue if the wait fails.
         let _ = next.turn(keys.union(&ranges).cloned().collect()).await;
         let read = |key: Bytes| {
-            let get = Get::new(&self.scope, Data(key.clone())).timeout(self.deadline.remaining().min(prefetch_timeout));
-            let get = get.reserve(next.reserve).into_future();
+            let get =
+                Get::new(&self.scope, Data(key.clone())).timeout(self.deadline().remaining().min(prefetch_timeout));
+            let get = get.reserve(next.reserve).read();
             async move { Ok::<_, Error>((key, get.await?)) }
         };
         let found = try_join_all(keys.into_iter().map(read)).await.inspect_err(|_| next.clone().end_turn())?;
@@ -72,7 +73,7 @@ impl Transaction {
         let place = Bytes::new();
         let target = Target::Key(&place);
         let kind = Kind::reading(Consistency::Linearizable);
-        let deadline = Deadline::after(self.deadline.remaining().min(RERUN_PREPARATION_TIMEOUT));
+        let deadline = Deadline::after(self.deadline().remaining().min(RERUN_PREPARATION_TIMEOUT));
         self.scope.execute(Operation { target, kind, deadline, message: &message }).await.map(drop)
     }
 
@@ -101,15 +102,15 @@ impl Transaction {
     pub(super) fn is_outdated_by(&self, next: &Self) -> bool {
         let state = self.state.lock();
         let next = next.state.lock();
-        next.ahead.iter().any(|(key, current)| state.reads.get(key).is_some_and(|read| read != current))
+        next.ahead.iter().any(|(key, current)| state.reads.get(key).is_some_and(|read| differs(read, current)))
     }
 
     /// Records which of this run's reads differ from the current entries.
-    fn record_conflicts(&self, entries: &[(Bytes, Option<Entry>)]) {
+    fn record_conflicts(&self, entries: &[(Bytes, Option<pb::KeyValue>)]) {
         let state = self.state.lock();
         for (key, current) in entries {
             match state.reads.get(key) {
-                Some(read) if read != current => self.scope.hot_keys.record_conflict(key),
+                Some(read) if differs(read, current) => self.scope.hot_keys.record_conflict(key),
                 // A reserved key stays unchanged even if it is contended.
                 Some(_) if self.reserve == 0 => self.scope.hot_keys.reset(key),
                 Some(_) | None => {}
@@ -126,4 +127,8 @@ impl Transaction {
             }
         }
     }
+}
+
+fn differs(read: &Option<Entry>, current: &Option<pb::KeyValue>) -> bool {
+    *read != current.clone().map(Entry::from)
 }

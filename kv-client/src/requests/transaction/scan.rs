@@ -2,16 +2,16 @@
 //!
 //! The commit validates both the keys that were found and the absence of others, which prevents phantom reads.
 //!
-//! Not here: the commit (`transaction`).
+//! Not here: the commit (`commit`).
 
-use std::collections::BTreeMap;
 use std::future::IntoFuture;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kv_proto::keys;
+use kv_proto::keys::{self, Layout};
 
-use super::{State, Transaction};
+use super::Transaction;
+use super::state::Range;
 use crate::data::{Data, Entry};
 use crate::error::{Error, Result};
 use crate::requests::scan::Scan;
@@ -43,11 +43,17 @@ pub struct TransactionScan {
     transaction: Transaction,
     scan: Scan,
     limit: usize,
+    reverse: bool,
 }
 
 impl TransactionScan {
     pub(super) fn new(transaction: &Transaction) -> Self {
-        Self { transaction: transaction.clone(), scan: Scan::new(&transaction.scope), limit: usize::MAX }
+        Self {
+            transaction: transaction.clone(),
+            scan: Scan::new(transaction.target()),
+            limit: usize::MAX,
+            reverse: false,
+        }
     }
 
     /// Scans only keys with this prefix.
@@ -74,16 +80,29 @@ impl TransactionScan {
         self
     }
 
+    /// Returns the keys in descending order. Requires a range keyspace and feature level 14.
+    pub fn reverse(mut self) -> Self {
+        self.scan = self.scan.reverse();
+        self.reverse = true;
+        self
+    }
+
     async fn run(self) -> Result<Vec<Entry>> {
-        let Self { transaction: Transaction { scope, deadline, reserve, at, state }, scan, limit } = self;
+        let Self { transaction, scan, limit, reverse } = self;
+        let deadline = transaction.deadline();
+        let state = &transaction.state;
         let (start, end) = scan.bounds().ends();
-        let scan = scan.consistency(super::consistency(at)).reserve(reserve);
+        let scan = scan.consistency(transaction.consistency()).reserve(transaction.reserve);
         scan.check()?;
         if limit == 0 {
             return Ok(Vec::new());
         }
         let range = Range { start, end };
-        let routes = scope.known_routes(deadline).await?;
+        state.lock().check_scan(&range)?;
+        let routes = transaction.target().known_routes(deadline).await?;
+        if reverse && routes.layout() == Layout::Hash {
+            return Err(Error::foreseen(ServiceError::invalid("reverse", "needs a range keyspace")));
+        }
         if keys::range(routes.keyspace(), routes.layout(), &range.start, &range.end).is_none() {
             return Err(unusable(&range));
         }
@@ -94,10 +113,10 @@ impl TransactionScan {
         let mut pages = 0;
         let mut next = None;
         loop {
-            let page = scan.clone().timeout(deadline.remaining()).page(next).await?;
-            found.extend(page.entries);
+            let (entries, cursor) = scan.clone().timeout(deadline.remaining()).page(next).in_full().await?;
+            found.extend(entries);
             pages += 1;
-            next = page.next;
+            next = cursor;
             if next.is_none() || found.len() >= wanted {
                 break;
             }
@@ -108,14 +127,20 @@ impl TransactionScan {
             }
         }
         found.truncate(wanted);
-        let last = found.last().filter(|_| found.len() == wanted);
-        let read = Range { end: last.map_or(range.end, |last| after(&last.key)), start: range.start };
+        let read = match found.last().filter(|_| found.len() == wanted) {
+            Some(last) if reverse => Range { start: last.key.clone(), ..range },
+            Some(last) => Range { end: after(&last.key), ..range },
+            None => range,
+        };
         let mut state = state.lock();
         state.requests += pages;
         for entry in found {
             state.note(entry.key.clone(), Some(entry));
         }
         let mut entries = state.within(&read);
+        if reverse {
+            entries.reverse();
+        }
         entries.truncate(limit);
         state.record_range(read);
         Ok(entries)
@@ -127,50 +152,8 @@ impl IntoFuture for TransactionScan {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
-    }
-}
-
-/// A half-open key range. An empty `end` means unbounded.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Range {
-    pub(super) start: Bytes,
-    pub(super) end: Bytes,
-}
-
-impl Range {
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
-        self.start <= key && (self.end.is_empty() || key < self.end)
-    }
-}
-
-impl State {
-    fn deleted_within(&self, range: &Range) -> usize {
-        self.writes.iter().filter(|(key, written)| written.is_none() && range.contains(key)).count()
-    }
-
-    /// The keys of a range as the transaction sees them.
-    fn within(&self, range: &Range) -> Vec<Entry> {
-        let reads = self.reads.iter().filter(|(key, _)| range.contains(key));
-        let writes = self.writes.iter().filter(|(key, _)| range.contains(key));
-        let mut entries: BTreeMap<&Bytes, Option<Entry>> = reads.map(|(key, found)| (key, found.clone())).collect();
-        entries.extend(writes.map(|(key, written)| (key, super::own(key, written.as_ref()))));
-        entries.into_values().flatten().collect()
-    }
-
-    /// Records a scanned range, merging it with ranges that it overlaps or touches.
-    fn record_range(&mut self, mut read: Range) {
-        let reaches = |one: &Range, other: &Range| one.end.is_empty() || other.start <= one.end;
-        self.ranges.retain(|other| {
-            let is_apart = !(reaches(&read, other) && reaches(other, &read));
-            if !is_apart {
-                read.start = Bytes::clone((&read.start).min(&other.start));
-                let is_open = read.end.is_empty() || other.end.is_empty();
-                read.end = if is_open { Bytes::new() } else { Bytes::clone((&read.end).max(&other.end)) };
-            }
-            is_apart
-        });
-        self.ranges.insert(read);
+        let contention = self.transaction.contention;
+        Box::pin(async move { self.run().await.map_err(|error| contention.explain(error)) })
     }
 }
 
@@ -186,21 +169,4 @@ fn unusable(range: &Range) -> Error {
 /// Returns the smallest key after `key`.
 fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn adjacent_ranges_are_merged() {
-        let mut state = State::default();
-        let range = |start: &'static str, end: &'static str| Range { start: start.into(), end: end.into() };
-        for (start, end) in [("c", "d"), ("f", "g"), ("a", "b"), ("b", "c"), ("x", ""), ("e", "h")] {
-            state.record_range(range(start, end));
-        }
-        assert_eq!(state.ranges, [range("a", "d"), range("e", "h"), range("x", "")].into());
-        state.record_range(range("", "y"));
-        assert_eq!(state.ranges, [range("", "")].into());
-    }
 }
