@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! - a change is redelivered until it is acknowledged, and never afterwards;
-//! - a member that has lost a part cannot acknowledge its changes.
+//! - a member that has lost a part cannot acknowledge its changes;
+//! - a member writes no position of a group whose definition differs from the one that it joined.
 //!
 //! Not here: the change stream (`requests::watch`) and the locks that assign parts (`lock`).
 
@@ -17,6 +18,7 @@ mod part;
 mod member;
 mod ready;
 mod delivery;
+pub(crate) mod redelivery;
 mod checkpoint;
 mod keys;
 
@@ -26,7 +28,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
@@ -56,6 +58,9 @@ const LEASE: Duration = Duration::from_secs(10);
 const FULL_AT: usize = 100;
 
 /// Joins a consumer group, and creates the group if it does not exist.
+///
+/// A group keeps its changes for the keyspace's retention. A keyspace that has never had one gets an hour with
+/// its first group.
 ///
 /// ```no_run
 /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
@@ -150,6 +155,7 @@ impl ConsumerRequest {
             lease: self.lease,
             full_at: self.full_at,
             ready: DeliveryQueue::default(),
+            staleness: Notify::new(),
             left: left.clone(),
         });
         let membership = member.join().await?;
@@ -179,9 +185,8 @@ impl ConsumerRequest {
             if !(1..=PARTS_MAX).contains(&self.parts) {
                 return Err(Error::usage(format!("a consumer must have 1 to {PARTS_MAX} parts, not {}", self.parts)));
             }
-            let new = Definition { prefix: self.prefix.clone().unwrap_or_default(), parts: self.parts };
-            let batch =
-                Batch::new(&self.scope).require_absent(keys.definition()).put(keys.definition(), new.to_value());
+            let new = Definition::new(self.prefix.clone().unwrap_or_default(), self.parts);
+            let batch = Batch::new(&self.scope).require_absent(keys.definition()).put(keys.definition(), &new.value);
             if self.begin(keys, &new, batch).await?.await?.applied() {
                 return Ok(new);
             }
@@ -234,7 +239,8 @@ impl Consumer {
     ///
     /// # Errors
     /// If a part cannot be read. Other parts continue, and so does this part once the cause is gone. If its position
-    /// was compacted ([`Error::is_position_collected`]), [reset](ConsumerRequest::reset) the group.
+    /// was compacted ([`Error::is_position_collected`]), [reset](ConsumerRequest::reset) the group. If the group was
+    /// deleted, or created again with another definition, the error is `NOT_FOUND` or `REFUSED`, once per second.
     pub async fn next(&self) -> Result<Delivery> {
         self.member.ready.take().await
     }

@@ -13,12 +13,14 @@ use crate::scope::Scope;
 use crate::service_error::ServiceError;
 
 /// Changes from one part of a consumer group. They are redelivered, to this member or another, unless acknowledged;
-/// dropping does not acknowledge. The part delivers no later changes until then.
+/// dropping does not acknowledge. The part delivers no later changes until then. A dropped delivery returns after
+/// 100 ms, and that delay doubles with each [attempt](Delivery::attempt) up to 10 s.
 #[derive(Debug)]
 #[must_use = "unacknowledged changes are redelivered"]
 pub struct Delivery {
     events: Vec<Event>,
     part: u16,
+    attempt: u32,
     before: Checkpoint,
     after: WatchPosition,
     validity: Validity,
@@ -30,12 +32,13 @@ impl Delivery {
     pub(super) fn new(
         events: Vec<Event>,
         part: u16,
+        attempt: u32,
         before: Checkpoint,
         after: WatchPosition,
         validity: Validity,
     ) -> (Self, oneshot::Receiver<Timestamp>) {
         let (sender, acknowledged) = oneshot::channel();
-        (Self { events, part, before, after, validity, acknowledged: Some(sender) }, acknowledged)
+        (Self { events, part, attempt, before, after, validity, acknowledged: Some(sender) }, acknowledged)
     }
 
     /// Returns the changes. Those of one key are in order, and those of one request in one shard are adjacent.
@@ -48,6 +51,13 @@ impl Delivery {
     #[must_use]
     pub fn part(&self) -> u16 {
         self.part
+    }
+
+    /// Returns how often this member has received the first of these changes, counting from 1. A later attempt may have
+    /// further changes. A handler can use the count to set aside a change that always fails.
+    #[must_use]
+    pub fn attempt(&self) -> u32 {
+        self.attempt
     }
 
     /// Follows the time until which no other member can receive the changes of this part.
@@ -67,6 +77,9 @@ impl Delivery {
 
     /// Acknowledges the changes atomically with a batch, so that their processing takes effect exactly once. If a
     /// condition of the batch fails, nothing is written and the caller may try another batch.
+    ///
+    /// A delivery has about 100 changes by default, but a batch takes only 64 adds: sum the amounts of each counter, or
+    /// lower [`full_at`](crate::ConsumerRequest::full_at).
     ///
     /// # Errors
     /// See [`Delivery::acknowledge`]. A refused batch is not applied.

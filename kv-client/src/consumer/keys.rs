@@ -91,18 +91,21 @@ pub(super) struct Definition {
     pub(super) prefix: Bytes,
     /// The number of parts, at least 1.
     pub(super) parts: u16,
+    /// The value of the definition's key, to which the writes of a member are bound.
+    pub(super) value: Bytes,
 }
 
 impl Definition {
-    pub(super) fn to_value(&self) -> Vec<u8> {
-        [self.parts.to_string().as_bytes(), b" ", &self.prefix].concat()
+    pub(super) fn new(prefix: Bytes, parts: u16) -> Self {
+        let value = [parts.to_string().as_bytes(), b" ", &prefix].concat().into();
+        Self { prefix, parts, value }
     }
 
     /// Parses a stored definition.
     pub(super) fn read(value: &Bytes) -> Option<Self> {
         let blank = value.iter().position(|byte| *byte == b' ')?;
         let parts = std::str::from_utf8(value.get(..blank)?).ok()?.parse().ok().filter(|parts| *parts > 0)?;
-        Some(Self { prefix: value.slice(blank + 1..), parts })
+        Some(Self { prefix: value.slice(blank + 1..), parts, value: value.clone() })
     }
 }
 
@@ -113,8 +116,8 @@ mod tests {
     #[test]
     fn a_definition_round_trips() {
         for prefix in [&b""[..], b"order/", b" a b", b"\xff\x00"] {
-            let definition = Definition { prefix: Bytes::copy_from_slice(prefix), parts: 8 };
-            assert_eq!(Definition::read(&definition.to_value().into()), Some(definition));
+            let definition = Definition::new(Bytes::copy_from_slice(prefix), 8);
+            assert_eq!(Definition::read(&definition.value), Some(definition));
         }
         for other in ["", "8", "0 a", " a", "x a", "70000 a"] {
             assert_eq!(Definition::read(&Bytes::from(other)), None, "{other:?}");

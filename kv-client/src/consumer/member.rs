@@ -2,16 +2,17 @@
 //!
 //! All members hold one shared lock, whose claims list the members in the order in which they joined.
 //!
-//! Invariants: members that see the same claims compute the same assignment.
+//! Invariants: members that see the same claims compute the same assignment; a member stays out of a group that was
+//! created again with another definition.
 //!
 //! Not here: reading an assigned part (`part`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryStreamExt as _;
+use futures::{TryFutureExt as _, TryStreamExt as _};
 use kv_proto::slot::Slots;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +20,7 @@ use super::keys::{Definition, Keys};
 use super::ready::DeliveryQueue;
 use crate::error::{Error, Result};
 use crate::lock::{CLAIM, Lock, LockRequest};
-use crate::requests::Watch;
+use crate::requests::{Get, Watch};
 use crate::scope::Scope;
 use crate::service_error::ServiceError;
 
@@ -38,6 +39,8 @@ pub(super) struct Member {
     /// The target number of changes per delivery.
     pub(super) full_at: usize,
     pub(super) ready: DeliveryQueue,
+    /// Notified when a part finds that the group no longer has this member's definition.
+    pub(super) staleness: Notify,
     pub(super) left: CancellationToken,
 }
 
@@ -65,9 +68,44 @@ impl Member {
         lock.owner(self.owner.clone()).ttl(self.lease)
     }
 
-    /// Joins the group.
+    /// Joins the group, unless its definition has changed.
     pub(super) async fn join(&self) -> Result<Lock> {
-        self.lock(self.keys.members()).shared().await
+        let membership = self.lock(self.keys.members()).shared().await?;
+        self.check_definition().await?;
+        Ok(membership)
+    }
+
+    /// Returns the error of a stale member, if the group no longer has this member's definition.
+    async fn stale_error(&self) -> Result<Option<Error>> {
+        Ok(match Get::new(&self.scope, self.keys.definition().into()).await? {
+            Some(stored) if stored.value == self.definition.value => None,
+            Some(_) => {
+                let why = format!(
+                    "consumer {:?} was deleted and created again with another prefix or number of partitions: leave it \
+                     and join again",
+                    self.name
+                );
+                Some(Error::foreseen(ServiceError::Refused { why, force: String::new() }))
+            }
+            None => Some(self.not_found()),
+        })
+    }
+
+    async fn check_definition(&self) -> Result<()> {
+        self.stale_error().await?.map_or(Ok(()), Err)
+    }
+
+    /// Returns whether the group still has this member's definition. If not, the member gives up its membership.
+    pub(super) async fn is_current(&self) -> Result<bool> {
+        let is_current = self.stale_error().await?.is_none();
+        if !is_current {
+            self.staleness.notify_one();
+        }
+        Ok(is_current)
+    }
+
+    pub(super) fn not_found(&self) -> Error {
+        Error::foreseen(ServiceError::NotFound { what: "consumer".to_owned(), name: self.name.clone() })
     }
 
     /// Reports an error to the application, unless the error is transient.
@@ -77,11 +115,14 @@ impl Member {
         }
     }
 
-    /// Publishes the member's assignment until it leaves. Rejoins if its lease expires.
-    pub(super) async fn stay(self: Arc<Self>, mut membership: Lock, share: watch::Sender<PartAssignment>) {
+    /// Publishes the member's assignment until it leaves. Rejoins if its lease expires, or its definition is back.
+    pub(super) async fn stay(self: Arc<Self>, first: Lock, share: watch::Sender<PartAssignment>) {
+        let mut membership = Some(first);
         let stay = async {
             loop {
-                if let Err(error) = self.share(&membership, &share).await {
+                if let Some(held) = &membership
+                    && let Err(error) = self.share(held, &share).await
+                {
                     // The next read of the claims covers any missed changes.
                     if !error.is_position_collected() {
                         self.report(None, error);
@@ -90,8 +131,13 @@ impl Member {
                     continue;
                 }
                 share.send_replace(PartAssignment::default());
-                match self.join().await {
-                    Ok(again) => membership = again,
+                membership = None;
+                // Without the check, a stale member would take parts from the others for a moment.
+                match self.check_definition().and_then(|()| self.join()).await {
+                    Ok(again) => {
+                        self.ready.take_back(None);
+                        membership = Some(again);
+                    }
                     Err(error) => {
                         self.report(None, error);
                         sleep(RETRY_BACKOFF).await;
@@ -100,11 +146,13 @@ impl Member {
             }
         };
         self.left.run_until_cancelled(stay).await;
-        // If the release fails, the membership expires with its lease.
-        let _ = membership.release().await;
+        if let Some(membership) = membership {
+            // If the release fails, the membership expires with its lease.
+            let _ = membership.release().await;
+        }
     }
 
-    /// Updates the assignment until this member's claim is gone.
+    /// Updates the assignment until this member's claim is gone, or the member is stale.
     async fn share(&self, membership: &Lock, share: &watch::Sender<PartAssignment>) -> Result<()> {
         let lock = self.lock(self.keys.members());
         // Watch before reading, so that no change is missed.
@@ -114,7 +162,13 @@ impl Member {
             let Some(own) = members.iter().position(|member| member.token == membership.token()) else { return Ok(()) };
             let now = PartAssignment { index: own, members: members.len() };
             share.send_if_modified(|before| std::mem::replace(before, now) != now);
-            changes.try_next().await?;
+            tokio::select! {
+                biased;
+                () = self.staleness.notified() => if self.stale_error().await?.is_some() {
+                    return Ok(());
+                },
+                changed = changes.try_next() => drop(changed?),
+            }
         }
     }
 }

@@ -11,17 +11,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::checkpoint::Checkpoint;
 use super::delivery::Delivery;
 use super::keys::deliverable;
 use super::member::{Member, PartAssignment, RETRY_BACKOFF, watch_part};
-use crate::error::{Error, Result};
+use super::redelivery::{Attempts, redelivery_delay};
+use crate::error::Result;
 use crate::lock::Lock;
 use crate::requests::{Batch, Commit, Event, WatchPosition, WatchStream};
-use crate::service_error::ServiceError;
 
 /// An idle part stores its position this often, so that the position is not compacted.
 const IDLE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
@@ -34,11 +35,12 @@ pub(super) struct Part {
     member: Arc<Member>,
     number: u16,
     share: watch::Receiver<PartAssignment>,
+    attempts: Mutex<Attempts>,
 }
 
 impl Part {
     pub(super) fn new(member: &Arc<Member>, number: u16, share: watch::Receiver<PartAssignment>) -> Self {
-        Self { member: member.clone(), number, share }
+        Self { member: member.clone(), number, share, attempts: Mutex::default() }
     }
 
     /// Runs until the member leaves.
@@ -72,16 +74,29 @@ impl Part {
         read.unwrap_or(Ok(()))
     }
 
-    async fn read(&self, lock: &Lock) -> Result<()> {
+    /// Rewrites the part's position. Its new version fences off the previous reader, and all later writes are conditional
+    /// on that version, and so on the group's definition. Returns `None` if the part must be locked again.
+    async fn take_over(&self, lock: &Lock) -> Result<Option<Checkpoint>> {
         let Member { scope, keys, definition, .. } = &*self.member;
-        let Some(found) = Checkpoint::read(scope, keys.part(self.number)).await? else {
-            let what = "consumer".to_owned();
-            let name = self.member.name.clone();
-            return Err(Error::foreseen(ServiceError::NotFound { what, name }));
-        };
-        // Rewriting the position changes its version, which fences off the previous reader.
-        let position = found.position.clone();
-        let Some(mut checkpoint) = found.write(lock.guard(Batch::new(scope)), position).await? else { return Ok(()) };
+        let found = Checkpoint::read(scope, keys.part(self.number)).await?;
+        if let Some(found) = &found {
+            let batch = lock.guard(Batch::new(scope)).require_value(keys.definition(), &definition.value);
+            if let Some(taken) = found.write(batch, found.position.clone()).await? {
+                return Ok(Some(taken));
+            }
+        }
+        if !self.member.is_current().await? {
+            // The member reports the error, and gives up all its parts.
+            let _ = timeout(RETRY_BACKOFF, self.becomes(false)).await;
+        } else if found.is_none() {
+            return Err(self.member.not_found());
+        }
+        Ok(None)
+    }
+
+    async fn read(&self, lock: &Lock) -> Result<()> {
+        let Member { scope, definition, .. } = &*self.member;
+        let Some(mut checkpoint) = self.take_over(lock).await? else { return Ok(()) };
         let mut changes = watch_part(scope, definition, self.number)?.after(checkpoint.position.clone()).await?;
         let mut written_at = Instant::now();
         loop {
@@ -144,8 +159,9 @@ impl Part {
         before: Checkpoint,
         after: WatchPosition,
     ) -> Result<Option<Checkpoint>> {
+        let attempt = self.attempts.lock().next(&before.position);
         let (delivery, mut acknowledged) =
-            Delivery::new(events, self.number, before.clone(), after.clone(), lock.validity());
+            Delivery::new(events, self.number, attempt, before.clone(), after.clone(), lock.validity());
         let ready = &self.member.ready;
         let source = Some(self.number);
         ready.put(source, Ok(delivery));
@@ -162,7 +178,14 @@ impl Part {
             return Ok(Some(Checkpoint { version, position: after, ..before }));
         }
         // The delivery was dropped, or acknowledged by a transaction or by a write whose response was lost.
-        let now = Checkpoint::read(&before.scope, before.key).await?;
-        Ok(now.filter(|now| now.position == after))
+        self.attempts.lock().release();
+        match Checkpoint::read(&before.scope, before.key).await? {
+            Some(now) if now.position == after => Ok(self.member.is_current().await?.then_some(now)),
+            Some(now) if now.position == before.position => {
+                let _ = timeout(redelivery_delay(attempt), self.ends(lock)).await;
+                Ok(None)
+            }
+            Some(_) | None => Ok(None),
+        }
     }
 }

@@ -67,7 +67,7 @@ pub(crate) async fn list(scope: &Arc<Scope>) -> Result<Vec<ConsumerListing>> {
     let all: Vec<Entry> = Scan::new(scope).prefix(keys::all()).stream().try_collect().await?;
     let listing = |entry: &Entry| {
         let name = keys::defined(&entry.key)?.to_owned();
-        let Definition { prefix, parts } = Definition::read(&entry.value)?;
+        let Definition { prefix, parts, .. } = Definition::read(&entry.value)?;
         Some(ConsumerListing { name, prefix, parts })
     };
     let mut listed: Vec<_> = all.iter().filter_map(listing).collect();
@@ -137,7 +137,7 @@ impl ConsumerRequest {
     pub async fn reset(&self) -> Result<bool> {
         let keys = Keys::new(&self.name)?;
         let Some(definition) = self.defined(&keys).await? else { return Ok(false) };
-        let batch = Batch::new(&self.scope).require_value(keys.definition(), definition.to_value());
+        let batch = Batch::new(&self.scope).require_value(keys.definition(), &definition.value);
         Ok(self.begin(&keys, &definition, batch).await?.await?.applied())
     }
 
@@ -147,15 +147,13 @@ impl ConsumerRequest {
     /// If the group has members, or a request to the cluster fails.
     pub async fn delete(&self) -> Result<bool> {
         let keys = Keys::new(&self.name)?;
-        if self.defined(&keys).await?.is_none() {
-            return Ok(false);
-        }
+        let Some(definition) = self.defined(&keys).await? else { return Ok(false) };
         let entries = self.entries(&keys).await?;
         if let Some(member) = claims(&entries, &keys.members()).first() {
             let why = format!("consumer {:?} has members, such as {:?}: stop them first", self.name, member.owner);
             return Err(Error::foreseen(ServiceError::Refused { why, force: String::new() }));
         }
-        let batch = Batch::new(&self.scope).require_exists(keys.definition());
+        let batch = Batch::new(&self.scope).require_value(keys.definition(), definition.value);
         let state = entries.iter().filter(|entry| is_consumer_state(&entry.key));
         let batch = state.fold(batch, |batch, entry| batch.delete(&entry.key));
         Ok(batch.await?.applied())

@@ -45,7 +45,7 @@ pub fn consumers(entries: &[KeyValue]) -> Vec<StoredConsumer> {
     let groups = by_key.values().filter_map(|entry| {
         let name = defined(&entry.key)?;
         let keys = Keys::new(name).ok()?;
-        let Definition { prefix, parts } = Definition::read(&entry.value)?;
+        let Definition { prefix, parts, .. } = Definition::read(&entry.value)?;
         let parts = (0..parts.min(PARTS_MAX)).map(|part| {
             Some(StoredPart {
                 reader: queues.get(keys.reader(part).as_bytes()).and_then(|claims| claims.first().cloned()),
