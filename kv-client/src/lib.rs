@@ -44,6 +44,7 @@ mod consumer;
 mod election;
 mod lock;
 mod lease;
+mod ordered_key;
 mod requests;
 mod execute;
 mod choice;
@@ -85,11 +86,12 @@ pub use crate::error::{Error, Result};
 pub use crate::keyspace::Keyspace;
 pub use crate::lease::{Lease, LeaseInfo, LeaseRequest, Validity};
 pub use crate::lock::{Lock, LockClaim, LockMode, LockRequest};
+pub use crate::ordered_key::{KeyPart, key, key_prefix, split_key};
 pub use crate::redis::{Redis, RedisError, Reply};
 pub use crate::requests::{
     AddError, Added, Batch, BatchGet, BatchResult, CasResult, Commit, CompareAndSet, ConditionalWrite, Cursor, Delete,
     DeleteRange, DeleteRangeError, Deleted, Either, EitherResult, Event, Expecting, Expire, Get, GetTimeToLive,
-    Increment, Incremented, OutOfBounds, Page, Put, RangeDeleted, ReleaseSnapshot, RunTransaction, Scan,
+    Increment, Incremented, OutOfBounds, Page, Put, RangeDeleted, ReleaseSnapshot, RunTransaction, Scan, ScanPage,
     ScanPageRequest, ScanStream, Snapshot, SnapshotGuard, SpreadBatch, SpreadPart, TakeSnapshot, Transaction,
     TransactionScan, Watch, WatchPosition, WatchStream,
 };

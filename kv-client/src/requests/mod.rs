@@ -39,7 +39,9 @@ pub use get::Get;
 pub use increment::{Increment, Incremented};
 pub use put::Put;
 pub use release_snapshot::ReleaseSnapshot;
-pub use scan::{Cursor, Page, Scan, ScanPageRequest, ScanStream};
+pub use scan::{Cursor, Page, Scan, ScanPage, ScanPageRequest, ScanStream};
+#[cfg(test)]
+pub(crate) use scan::{decode_cursor, encode_cursor};
 pub use snapshot::{Snapshot, TakeSnapshot};
 pub use snapshot_guard::SnapshotGuard;
 pub use transaction::{RunTransaction, Transaction, TransactionScan};

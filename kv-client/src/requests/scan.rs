@@ -5,6 +5,8 @@
 //!
 //! Not here: which shards a scan touches (scan_plan).
 
+mod listing;
+
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,6 +23,9 @@ use kv_proto::keys::{self, keyspace_range};
 use kv_proto::limits::PAGE_ENTRIES_MAX;
 use kv_proto::pb::v1 as pb;
 
+pub use self::listing::ScanPage;
+#[cfg(test)]
+pub(crate) use self::listing::{decode_cursor, encode_cursor};
 use super::scan_plan::{Bounds, ScanPosition, encoded_range, parts};
 use crate::data::{Consistency, Data, Entry, TimeToLive};
 use crate::error::{Error, Result};
@@ -141,7 +146,8 @@ impl Scan {
         self
     }
 
-    /// Sets the inclusive start key. Cannot be combined with a prefix.
+    /// Sets the inclusive start key. Cannot be combined with a prefix. It does not continue a scan of a hash keyspace,
+    /// which is not in key order: use [`Scan::scan_page`].
     pub fn start(mut self, key: impl Into<Data>) -> Self {
         self.bounds.start = key.into().0;
         self
@@ -219,7 +225,7 @@ impl Scan {
         ScanStream(entries.boxed())
     }
 
-    /// Reads one page: the first, or the one at `cursor`.
+    /// Reads one response of a shard: the first, or the one at `cursor`. [`Scan::scan_page`] returns full pages.
     pub fn page(self, cursor: impl Into<Option<Cursor>>) -> ScanPageRequest {
         ScanPageRequest { scan: self, cursor: cursor.into() }
     }
@@ -243,7 +249,8 @@ impl Scan {
         let mut count = 0;
         let mut cursor = Bytes::new();
         while count < limit {
-            let mut page = scan.send_to_any_node(pb::ScanRequest { count_only: true, ..scan.request(cursor) }).await?;
+            let request = pb::ScanRequest { count_only: true, ..scan.request(cursor) };
+            let mut page = scan.send_to_any_node(request, scan.scope.deadline(scan.timeout)).await?;
             // Older nodes return the entries instead of a count.
             scan.keep_matching(&mut page.entries);
             count += page.count.unwrap_or(page.entries.len() as u64);
@@ -393,9 +400,9 @@ impl Scan {
     }
 
     /// Lets the node find the shard from the cursor, which then continues across shards, splits and merges.
-    async fn send_to_any_node(&self, request: pb::ScanRequest) -> Result<pb::ScanResponse> {
+    async fn send_to_any_node(&self, request: pb::ScanRequest, deadline: Deadline) -> Result<pb::ScanResponse> {
         let (start, _) = self.bounds.ends();
-        let answer = self.send(request, Target::Near(&start), self.scope.deadline(self.timeout)).await?;
+        let answer = self.send(request, Target::Near(&start), deadline).await?;
         self.confirmed(answer.response)
     }
 
@@ -412,7 +419,7 @@ impl Scan {
     }
 
     async fn read_reverse(&self, ScanPosition { position, resume }: ScanPosition) -> Result<Read> {
-        let page = self.send_to_any_node(self.request(resume)).await?;
+        let page = self.send_to_any_node(self.request(resume), self.scope.deadline(self.timeout)).await?;
         let next = (!page.cursor.is_empty()).then_some(ScanPosition { position, resume: page.cursor });
         Ok(Read { entries: page.entries, next })
     }

@@ -5,6 +5,7 @@ mod clock;
 mod examples;
 mod failures;
 mod fresh_channels;
+mod pages;
 mod pool_state;
 mod released;
 mod requests;
