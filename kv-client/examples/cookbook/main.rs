@@ -5,6 +5,7 @@ mod configuration;
 mod leaderboard;
 mod ledger;
 mod lock;
+mod orders;
 mod outbox;
 mod queue;
 
@@ -14,8 +15,13 @@ use kv_client::{Client, Entry};
 #[tokio::main]
 async fn main() -> Result<()> {
     let endpoints = std::env::var("KV_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7001".to_owned());
+    let mut arguments = std::env::args().skip(1);
+    let recipe = arguments.next().unwrap_or_default();
+    if recipe == "orders" {
+        return orders::run(&endpoints, arguments.next(), arguments.next()).await;
+    }
     let client = Client::connect(endpoints.split(',')).await?;
-    match std::env::args().nth(1).unwrap_or_default().as_str() {
+    match recipe.as_str() {
         "lock" => lock::run(&client).await,
         "queue" => queue::run(&client).await,
         "cache" => cache::run(&client).await,
@@ -23,7 +29,7 @@ async fn main() -> Result<()> {
         "configuration" => configuration::run(&client).await,
         "outbox" => outbox::run(&client).await,
         "ledger" => ledger::run(&client).await,
-        _ => bail!("name a recipe: lock, queue, cache, leaderboard, configuration, outbox or ledger"),
+        _ => bail!("name a recipe: lock, queue, cache, leaderboard, configuration, outbox, ledger or orders"),
     }
 }
 

@@ -104,6 +104,12 @@ impl DriverObjects {
                 let state = running.state().await?;
                 return self.transactions.add(txn.as_ref(), running).map(|()| state);
             }
+            "require" if request.guard.is_some() => {
+                self.locks.get(request.guard.as_ref())?.guard_transaction(&self.transactions.get(txn.as_ref())?.run()?);
+            }
+            "require" if lease.is_some() => {
+                self.leases.get(lease.as_ref())?.guard_transaction(&self.transactions.get(txn.as_ref())?.run()?);
+            }
             _ if txn.is_some() => return self.transactions.get(txn.as_ref())?.obey(request).await,
             "watch" => return self.watch(request).await,
             "next" | "next_leader" => return self.next(request).await,

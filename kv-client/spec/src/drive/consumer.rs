@@ -31,7 +31,10 @@ impl GroupMember {
         let consumer = self.consumer.read().await;
         let Some(consumer) = consumer.as_ref() else { return Ok(json!({"events": null})) };
         let delivery = self.left.run_until_cancelled(consumer.next()).await.transpose().map_err(wait_failure)?;
-        let answer = json!({"events": delivery.as_ref().map(|delivery| events(delivery.events(), &[]))});
+        let answer = match &delivery {
+            Some(delivery) => json!({"events": events(delivery.events(), &[]), "attempt": delivery.attempt()}),
+            None => json!({"events": null}),
+        };
         *self.delivery.lock() = delivery;
         Ok(answer)
     }

@@ -1,13 +1,12 @@
 //! The reads and writes that the Rust client's conformance test driver executes outside transactions.
 
-use std::ops::Bound;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kv_client::{AddError, Added, Batch, BatchResult, CasResult, Keyspace, LeaseId, Lock, Scan, TimeToLive};
 use serde_json::json;
 
-use super::request::{Condition, Expected, Operation, Request, entry, given};
+use super::request::{Condition, Expected, Operation, Request, bounds, entry, given, integer};
 use crate::driver::{Answer, Failure};
 
 /// Applies each option that has a value to the request.
@@ -31,10 +30,14 @@ pub(super) async fn obey(keys: &Keyspace, request: &Request, lease: Option<Lease
             json!({"entries": found.into_iter().map(|found| found.map(entry)).collect::<Vec<_>>()})
         }
         "scan" => json!({"entries": scan(keys, request).stream().map_ok(entry).try_collect::<Vec<_>>().await?}),
+        "scan_page" => {
+            let page = scan(keys, request).scan_page(request.cursor.as_deref()).await?;
+            json!({"entries": page.entries.into_iter().map(entry).collect::<Vec<_>>(), "cursor": page.cursor})
+        }
         "count" => json!({"count": scan(keys, request).count().await?}),
         "delete_range" => delete_range(keys, request).await?,
         "increment" => {
-            let delta = given(request.delta.as_ref().and_then(|delta| delta.parse().ok()))?;
+            let delta = integer(given(request.delta.as_ref())?)?;
             let result = with!(keys.increment(key?, delta), ttl = request.ttl(), timeout = timeout).await?;
             json!({"value": result.value.to_string(), "version": result.version.0.to_string()})
         }
@@ -71,6 +74,7 @@ fn scan(keys: &Keyspace, request: &Request) -> Scan {
         with!(scan, prefix = &request.prefix, start = &request.start, end = &request.end, matching = &request.pattern);
     let scan = with!(scan, limit = request.limit, page_size = request.page_size, timeout = request.timeout());
     let scan = if request.reverse { scan.reverse() } else { scan };
+    let scan = if request.user_keys_only { scan.user_keys_only() } else { scan };
     scan.consistency(request.consistency())
 }
 
@@ -137,9 +141,7 @@ async fn batch(batch: Batch, request: &Request) -> Answer {
 }
 
 fn with_operation(batch: Batch, Operation { key, value, ttl_ms, delta, min, max }: &Operation) -> Answer<Batch> {
-    let integer = |text: &String| given(text.parse::<i64>().ok());
-    let bound = |text: Option<&String>| text.map_or(Ok(Bound::Unbounded), |text| integer(text).map(Bound::Included));
-    let bounds = (bound(min.as_ref())?, bound(max.as_ref())?);
+    let bounds = bounds(min.as_deref(), max.as_deref())?;
     Ok(match (delta, value, ttl_ms.map(Duration::from_millis)) {
         (Some(delta), _, Some(ttl)) => batch.add_for(key, integer(delta)?, bounds, ttl),
         (Some(delta), _, None) => batch.add(key, integer(delta)?, bounds),

@@ -1,5 +1,6 @@
 //! Parses the JSON fields of the conformance test driver's requests, and encodes its responses.
 
+use std::ops::Bound;
 use std::time::Duration;
 
 use kv_client::connection::{ConnectionError, USER_CHANGED};
@@ -49,10 +50,15 @@ pub(super) struct Request {
     pub(super) limit: Option<usize>,
     pub(super) page_size: Option<usize>,
     pub(super) keys_only: bool,
+    pub(super) user_keys_only: bool,
     pub(super) reverse: bool,
+    pub(super) cursor: Option<String>,
+    pub(super) keep_ttl: bool,
     pub(super) all: bool,
     pub(super) dry_run: bool,
     pub(super) delta: Option<String>,
+    pub(super) min: Option<String>,
+    pub(super) max: Option<String>,
     pub(super) partitions: Option<u16>,
     pub(super) previous: bool,
     pub(super) after_version: Option<Decimal>,
@@ -182,6 +188,16 @@ pub(super) fn wait_failure(error: Error) -> Failure {
 
 pub(super) fn given<T>(field: Option<T>) -> Answer<T> {
     field.ok_or_else(|| Failure::broken("a field of the request is missing or at fault"))
+}
+
+pub(super) fn integer(text: &str) -> Answer<i64> {
+    given(text.parse().ok())
+}
+
+/// Returns the inclusive bounds of an add.
+pub(super) fn bounds(min: Option<&str>, max: Option<&str>) -> Answer<(Bound<i64>, Bound<i64>)> {
+    let bound = |text: Option<&str>| text.map_or(Ok(Bound::Unbounded), |text| integer(text).map(Bound::Included));
+    Ok((bound(min)?, bound(max)?))
 }
 
 pub(super) fn text(bytes: &[u8]) -> String {
