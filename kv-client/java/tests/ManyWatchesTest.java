@@ -10,10 +10,11 @@ import org.junit.jupiter.api.Test;
 
 /** One client holds many watches at a real node, and an unread one delays no other. */
 final class ManyWatchesTest extends LocalNode {
-    private static final int WATCHES = 10_000;
+    /** More than the 1,024 streams of a connection. The long tier of tests/clients has 10,000. */
+    private static final int WATCHES = 1100;
 
     @Test
-    void tenThousandWatchesWorkBesideOneThatOverflows() {
+    void manyWatchesWorkBesideOneThatOverflows() {
         Watcher unread = kv.watch(Watch.key("large"));
         List<AsyncWatcher> watchers =
                 IntStream.range(0, WATCHES)
