@@ -5,7 +5,10 @@
 //! - `put KEY VALUE`, `get KEY`, `add KEY` (a transactional increment) and `scan` send a request, and print its calls
 //!   and its result. `timeout=MS` sets the timeout, and `calls=no` prints only the result.
 //! - `increment KEY DELTA`, `delete_range PREFIX [dry_run=yes]`, `count PREFIX` and `scan reverse=yes` do the same.
-//!   `scan` and `count` take `pattern=GLOB`, and `scan` takes `limit=N`.
+//!   `scan` and `count` take `pattern=GLOB` and `user_keys_only=yes`, and `scan` takes `limit=N`.
+//! - `page [cursor=TEXT]` takes the options of `scan`, and prints one page with its cursor.
+//! - `take KEY AMOUNT [read=KEY [change=yes]] [require=KEY]` runs a transaction that subtracts from a counter, with a
+//!   minimum of 0. It may read a key, which the client changes during the first run, and require that another exists.
 //! - `transfer ID FROM TO AMOUNT [min=N] [max=N]` sends a batch that creates the key ID, and has two adds. `min` bounds
 //!   FROM, and `max` bounds TO.
 //! - `start put KEY VALUE` waits only until the call arrives, and `finish` waits for its result.
@@ -110,6 +113,11 @@ fn listed(result: &Value, names: &[&str]) -> String {
     names.iter().map(field).collect::<Vec<_>>().join(" ")
 }
 
+fn keys(result: &Value) -> String {
+    let entries = result.get("entries").and_then(Value::as_array).into_iter().flatten();
+    format!("keys {}", entries.filter_map(|entry| text(entry, "/key")).collect::<Vec<_>>().join(" "))
+}
+
 fn result(answer: Answer<String>) -> String {
     answer.unwrap_or_else(|failure| format!("error {} {}", failure.outcome, failure.reason))
 }
@@ -122,7 +130,7 @@ impl Player<'_> {
                 self.connect(words.at(1).ok().map(node).transpose()?).await?;
                 String::new()
             }
-            "put" | "get" | "add" | "scan" | "increment" | "transfer" | "delete_range" | "count" => {
+            "put" | "get" | "add" | "take" | "scan" | "page" | "increment" | "transfer" | "delete_range" | "count" => {
                 let result = result(self.request(&words).await?);
                 let mut lines = self.stage.sent(0).await?;
                 // How often a node is polled until another one is found alive again depends on time.
@@ -177,7 +185,10 @@ impl Player<'_> {
         let timeout = given.map_or(HANG_TIMEOUT_MS, |ms| ms * kv_tier::choose(GATE_SLOWDOWN, 1));
         let client = self.name;
         let key = words.at(1);
-        let pattern = words.option("pattern").unwrap_or_default().trim_matches(['"', '\'']);
+        let pattern = words.option("pattern").unwrap_or_default();
+        let reverse = words.option("reverse").is_some();
+        let user_keys_only = words.option("user_keys_only").is_some();
+        let limit: u32 = words.option("limit").map_or(Ok(SCAN_LIMIT), str::parse)?;
         Ok(match words.at(0)? {
             "put" => {
                 let fields = json!({"client": client, "timeout_ms": timeout, "key": key?, "value": words.at(2)?});
@@ -190,18 +201,30 @@ impl Player<'_> {
                 })
             }
             "scan" => {
-                let reverse = words.option("reverse").is_some();
-                let limit: u32 = words.option("limit").map_or(Ok(SCAN_LIMIT), str::parse)?;
-                let fields =
-                    json!({"client": client, "page_size": 2, "reverse": reverse, "pattern": pattern, "limit": limit});
-                self.driver.ask("scan", fields).await.map(|found| {
-                    let entries = found.get("entries").and_then(Value::as_array).into_iter().flatten();
-                    format!("keys {}", entries.filter_map(|entry| text(entry, "/key")).collect::<Vec<_>>().join(" "))
-                })
+                let fields = json!({
+                    "client": client,
+                    "page_size": 2,
+                    "reverse": reverse,
+                    "pattern": pattern,
+                    "limit": limit,
+                    "user_keys_only": user_keys_only,
+                });
+                self.driver.ask("scan", fields).await.map(|found| keys(&found))
+            }
+            "page" => {
+                let fields = json!({
+                    "client": client,
+                    "cursor": words.option("cursor").unwrap_or_default(),
+                    "reverse": reverse,
+                    "pattern": pattern,
+                    "limit": limit,
+                    "user_keys_only": user_keys_only,
+                });
+                let page = self.driver.ask("scan_page", fields).await;
+                page.map(|page| format!("{} {}", keys(&page), listed(&page, &["cursor"])))
             }
             "increment" => {
-                // A script must quote a negative number.
-                let delta = words.at(2)?.trim_matches(['"', '\'']);
+                let delta = words.at(2)?;
                 let fields = json!({"client": client, "timeout_ms": timeout, "key": key?, "delta": delta});
                 let result = self.driver.ask("increment", fields).await;
                 result.map(|result| format!("value {}", text(&result, "/value").unwrap_or_default()))
@@ -213,12 +236,13 @@ impl Player<'_> {
                 result.map(|result| listed(&result, &["deleted", "atomic", "version"]))
             }
             "count" => {
-                let result =
-                    self.driver.ask("count", json!({"client": client, "prefix": key?, "pattern": pattern})).await;
-                result.map(|result| listed(&result, &["count"]))
+                let fields =
+                    json!({"client": client, "prefix": key?, "pattern": pattern, "user_keys_only": user_keys_only});
+                self.driver.ask("count", fields).await.map(|result| listed(&result, &["count"]))
             }
             "transfer" => self.transfer(words).await?,
             "add" => self.add(key?).await,
+            "take" => self.take(key?, words.at(2)?, words).await,
             other => bail!("{other:?} is no request"),
         })
     }
@@ -226,14 +250,13 @@ impl Player<'_> {
     async fn transfer(&self, words: &Words<'_>) -> Result<Answer<String>> {
         let id = words.at(1)?;
         let amount = words.at(4)?;
-        let bound = |name| words.option(name).map(|number| number.trim_matches(['"', '\'']));
         let fields = json!({
             "client": self.name,
             "conditions": [{"key": id, "exists": false}],
             "operations": [
                 {"key": id, "value": amount},
-                {"key": words.at(2)?, "delta": format!("-{amount}"), "min": bound("min")},
-                {"key": words.at(3)?, "delta": amount, "max": bound("max")},
+                {"key": words.at(2)?, "delta": format!("-{amount}"), "min": words.option("min")},
+                {"key": words.at(3)?, "delta": amount, "max": words.option("max")},
             ],
         });
         Ok(self.driver.ask("batch", fields).await.map(|result| match text(&result, "/message") {
@@ -241,6 +264,31 @@ impl Player<'_> {
             None if result.get("values").is_some() => listed(&result, &["values"]),
             None => listed(&result, &["failed_condition"]),
         }))
+    }
+
+    /// Prints the number of runs before the result.
+    async fn take(&self, key: &str, amount: &str, words: &Words<'_>) -> Answer<String> {
+        let txn = self.name;
+        self.driver.ask("begin", json!({"client": self.name, "txn": txn})).await?;
+        let mut runs = 0;
+        loop {
+            runs += 1;
+            if let Some(read) = words.option("read") {
+                self.driver.ask("get", json!({"txn": txn, "key": read})).await?;
+                if runs == 1 && words.option("change").is_some() {
+                    self.driver.ask("put", json!({"client": self.name, "key": read, "value": "changed"})).await?;
+                }
+            }
+            if let Some(required) = words.option("require") {
+                self.driver.ask("require", json!({"txn": txn, "condition": {"key": required, "exists": true}})).await?;
+            }
+            self.driver.ask("add", json!({"txn": txn, "key": key, "delta": format!("-{amount}"), "min": "0"})).await?;
+            let ended = self.driver.ask("end", json!({"txn": txn})).await;
+            let state = result(ended.map(|ended| text(&ended, "/state").unwrap_or_default()));
+            if state != "running" {
+                return Ok(format!("run {runs}: {state}"));
+            }
+        }
     }
 
     async fn add(&self, key: &str) -> Answer<String> {

@@ -28,12 +28,12 @@ pub struct Stage {
     clients: Vec<Bytes>,
 }
 
-/// The words of a command.
+/// The words of a command, without their quotes.
 pub(crate) struct Words<'a>(Vec<&'a str>);
 
 impl<'a> Words<'a> {
     pub(crate) fn of(line: &'a str) -> Self {
-        Self(line.split_whitespace().collect())
+        Self(line.split_whitespace().map(|word| word.trim_matches(['"', '\''])).collect())
     }
 
     pub(crate) fn at(&self, place: usize) -> Result<&'a str> {
@@ -41,7 +41,8 @@ impl<'a> Words<'a> {
     }
 
     pub(crate) fn option(&self, name: &str) -> Option<&'a str> {
-        self.0.iter().find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
+        let value = self.0.iter().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
+        value.map(|value| value.trim_matches(['"', '\'']))
     }
 }
 
@@ -107,6 +108,7 @@ impl Stage {
             "restart" => self.fake()?.restart(subject()?),
             "reverse" => self.fake()?.with(|inner| inner.reverse = true),
             "older" => self.fake()?.with(|inner| inner.store.is_older_build = true),
+            "backwards" => self.fake()?.with(|inner| inner.store.checks_backwards = true),
             "split" => self.split(words.at(1)?.parse()?, words.option("epoch") == Some("same"))?,
             other => bail!("{other:?} is no command"),
         }

@@ -13,6 +13,7 @@ use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::pipeline_call::Request as Call;
 use kv_proto::pb::v1::pipeline_reply::Response as Reply;
 use kv_proto::pb::v1::write_operation::Operation;
+use kv_proto::reserved_keys::Row as NamedRow;
 
 use super::KEYSPACE;
 
@@ -38,8 +39,10 @@ pub struct Store {
     pub clock: u64,
     /// Writes that were applied, not answered from a session.
     pub applied: usize,
-    /// Whether scans ignore `reverse` and `count_only`, like nodes before feature level 14.
+    /// Whether scans ignore `pattern`, `reverse`, `count_only` and `user_keys_only`, like nodes before feature level 3.
     pub is_older_build: bool,
+    /// Whether a batch checks its bounds first and then its conditions from last to first, as one across shards may.
+    pub checks_backwards: bool,
 }
 
 fn layout(hashed: bool) -> Layout {
@@ -128,15 +131,18 @@ impl Store {
     }
 
     fn batch(&mut self, request: pb::BatchWriteRequest, encode: impl Fn(&Bytes) -> Bytes) -> Reply {
-        for (position, condition) in request.conditions.iter().enumerate() {
-            let encoded = encode(&condition.key);
-            if !self.holds(&encoded, condition) {
-                return Reply::BatchWrite(pb::BatchWriteResponse {
-                    failed_condition: position as u32,
-                    current: self.get(&encoded, &condition.key),
-                    ..Default::default()
-                });
-            }
+        let conditions = request.conditions.iter().enumerate();
+        let mut failed = conditions.filter(|(_, condition)| !self.holds(&encode(&condition.key), condition));
+        let failed = if self.checks_backwards { failed.next_back() } else { failed.next() };
+        let refusal = failed.map(|(position, condition)| {
+            Reply::BatchWrite(pb::BatchWriteResponse {
+                failed_condition: position as u32,
+                current: self.get(&encode(&condition.key), &condition.key),
+                ..Default::default()
+            })
+        });
+        if let Some(refusal) = refusal.as_ref().filter(|_| !self.checks_backwards) {
+            return refusal.clone();
         }
         let mut sums = BTreeMap::new();
         let mut values = Vec::new();
@@ -153,6 +159,9 @@ impl Store {
             }
             sums.insert(add.key.clone(), sum);
             values.push(sum);
+        }
+        if let Some(refusal) = refusal {
+            return refusal;
         }
         let commit_timestamp = self.tick();
         let mut deleted = 0;
@@ -242,7 +251,12 @@ impl Store {
         assert!((1..=10_000).contains(&request.page_size));
         let reverse = request.reverse && !self.is_older_build;
         let count_only = request.count_only && !self.is_older_build;
+        let user_keys_only = request.user_keys_only && !self.is_older_build;
         let mut listed = self.matching(hashed, range, request);
+        if user_keys_only {
+            let is_users = |key: Bytes| NamedRow::named(&key).class(false).handling().is_counted;
+            listed.retain(|encoded| is_users(keys::decode(layout(hashed), encoded).unwrap()));
+        }
         if !request.pattern.is_empty() && !self.is_older_build {
             let glob = Glob::new(&request.pattern);
             listed.retain(|encoded| glob.matches(&keys::decode(layout(hashed), encoded).unwrap()));
@@ -268,7 +282,7 @@ impl Store {
             let start = (&request.cursor).max(range.start()).min(end);
             Box::new(pb::ScannedRange { start: start.clone(), end: end.clone() })
         });
-        pb::ScanResponse { entries, cursor, count, reverse, covered, ..Default::default() }
+        pb::ScanResponse { entries, cursor, count, reverse, covered, user_keys_only, ..Default::default() }
     }
 
     fn tick(&mut self) -> u64 {
