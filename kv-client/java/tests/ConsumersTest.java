@@ -32,15 +32,17 @@ final class ConsumersTest extends LocalNode {
 
     @Test
     void aReleaseEndsOnlyItsOwnSnapshot() {
-        PinnedSnapshot first = kv.pinSnapshot(Duration.ofHours(1));
-        PinnedSnapshot second = kv.async().pinSnapshot(Duration.ofHours(1)).join();
-        Keyspace atFirst = kv.withReads(ReadMode.snapshot(first.at()));
-        Keyspace atSecond = kv.withReads(ReadMode.snapshot(second.at()));
-        kv.put("pinned", "new");
-        kv.releaseSnapshot(first);
+        // Consumer groups give their keyspace a retention, which would keep both snapshots readable.
+        Keyspace space = kv.createKeyspace("snapshots", KeyspaceOptions.range());
+        PinnedSnapshot first = space.pinSnapshot(Duration.ofHours(1));
+        PinnedSnapshot second = space.async().pinSnapshot(Duration.ofHours(1)).join();
+        Keyspace atFirst = space.withReads(ReadMode.snapshot(first.at()));
+        Keyspace atSecond = space.withReads(ReadMode.snapshot(second.at()));
+        space.put("pinned", "new");
+        space.releaseSnapshot(first);
         assertThrows(KvException.class, () -> atFirst.get("pinned"));
         assertEquals(Optional.empty(), atSecond.get("pinned"));
-        kv.async().releaseSnapshot(second).join();
+        space.async().releaseSnapshot(second).join();
         assertThrows(KvException.class, () -> atSecond.get("pinned"));
     }
 
