@@ -128,8 +128,8 @@ class Lists(unittest.TestCase):
         self.assertNotIn("counts", page(self.nodes[0], "consumers", self.admin))
 
 
-@long_tier("creates many keyspaces, and waits for an unavailable shard")
-class ConsumersAtScale(unittest.TestCase):
+@long_tier("creates many keyspaces, and stops nodes")
+class ConsumerLimits(unittest.TestCase):
     """Each test has its own insecure cluster."""
 
     def test_a_group_is_listed_among_more_keyspaces_than_a_page_scans(self) -> None:
@@ -142,6 +142,21 @@ class ConsumersAtScale(unittest.TestCase):
         self.assertRegex(
             page(nodes[0], f"consumers?skip={KEYSPACES_MAX}"), "keyspaces 65 to 70 of 70.* mails no members"
         )
+
+    def test_the_console_and_kvctl_name_retention_for_a_lost_group(self) -> None:
+        nodes = self.enterContext(cluster(size=1, shards=1))
+        kvctl(nodes, "keyspace", "create", "shop", "--range")
+        create_group(nodes, "shop", "mails")
+        kvctl(nodes, "keyspace", "update", "shop", "--retention=0")
+        kvctl(nodes, "-k", "shop", "put", "order", "1")
+        # Without retention, a restart discards the changes.
+        nodes[0].stop()
+        nodes[0].start()
+        reset = "kvctl -k shop consumer reset mails"
+        lost = f"Backlog lost Retention none .* retention no longer covers.* {reset}"
+        until(lambda: self.assertRegex(page(nodes[0], "consumers?keyspace=shop&name=mails"), lost))
+        with self.assertRaisesRegex(AssertionError, f"{reset}.*kvctl keyspace update shop --retention"):
+            kvctl(nodes, "-k", "shop", "consumer", "read", "mails", "--idle=60s")
 
     def test_an_unavailable_keyspace_is_named_and_hides_no_other_group(self) -> None:
         nodes = self.enterContext(cluster(balancing=False))

@@ -370,12 +370,12 @@ NODE  ADDRESS         STATE     MEMORY  VERSION
         grid.row(vec![key(1).into(), "0123456789".repeat(3).into(), "-".into()]);
         grid.row(vec![key(2).into(), "short".into(), format!("{} {}", key(1), key(2)).into()]);
         let shown = "\
-KEY                 VALUE
+KEY                  VALUE
 by-user/…87/order-1  012345678901234567…
 by-user/…87/order-2  short
     hot:
-    by-user/0cfde210-…c-4581-9d87/order-1
-    by-user/0cfde210-…c-4581-9d87/order-2";
+    by-user/0cfde210-…-4581-9d87/order-1
+    by-user/0cfde210-…-4581-9d87/order-2";
         assert_eq!(grid.render(Style { width: Some(40), colour: false }), shown);
         assert!(!grid.render(Style::default()).contains('…'), "a pipe gets whole keys");
     }
