@@ -188,7 +188,7 @@ test("one client holds 10,000 watches, and those that are unread delay no other"
     const unread = await Promise.all([1, 2, 3].map(() => own.watch({ key: "flood" })));
     const versions: bigint[] = [];
     while (versions.length < 24) {
-        versions.push(await own.put("flood", Buffer.alloc(256 << 10)));
+        versions.push(await own.put("flood", Buffer.alloc(512 << 10)));
     }
     for (let first = 0; first < inboxes.length; first += 2500) {
         await own.batch({ operations: inboxes.slice(first, first + 2500).map((put) => ({ put, value: put })) });

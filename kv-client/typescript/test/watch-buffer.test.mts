@@ -37,10 +37,19 @@ test("progress keeps only the latest place of each range, in order with the comm
 
 test("a commit of any size gets through, and only as a whole", () => {
     const buffer = new WatchBuffer({ bytes: 0 });
-    assert.ok([1, 2, 3].every(() => buffer.add(commit(2n, 1 << 20, true))));
+    assert.ok([1, 2, 3].every(() => buffer.add(commit(2n, 2 << 20, true))));
     assert.deepEqual(drain(buffer), []);
     assert.deepEqual([buffer.add(commit(2n, 0)), buffer.add(commit(3n, 0))], [true, false]);
     assert.deepEqual(drain(buffer), ["4@2"]);
+});
+
+test("a burst of small commits fits, although their overhead exceeds the limit of a watch", () => {
+    const memory = { bytes: 0 };
+    const buffer = new WatchBuffer(memory);
+    for (let place = 1n; place <= 20_000n; place++) {
+        assert.ok(buffer.add(commit(place, 100)));
+    }
+    assert.deepEqual([drain(buffer).length, memory.bytes], [20_000, 0]);
 });
 
 test("many unread watches share a limit, and return their memory", () => {
@@ -49,10 +58,10 @@ test("many unread watches share a limit, and return their memory", () => {
     const message = commit(2n, 8 << 10);
     for (const buffer of buffers) {
         while (buffer.add(message)) {
-            assert.ok(memory.bytes < 68 << 20);
+            assert.ok(memory.bytes < 72 << 20);
         }
     }
-    assert.equal(drain(buffers.pop() ?? assert.fail()).length, 2);
+    assert.equal(drain(buffers.pop() ?? assert.fail()).length, 4);
     for (const buffer of buffers) {
         buffer.clear();
     }

@@ -156,8 +156,8 @@ test("an unread watch stops when its buffer is full, delays no other, and resume
     const { node, kv, watch: unread } = await watching(t);
     const busy = await kv.watch();
     const [stopped, other] = node.watches;
-    const large = Buffer.alloc(600 << 10);
-    for (let place = 2n; place < 22n; place++) {
+    const large = Buffer.alloc(2 << 20);
+    for (let place = 2n; place < 8n; place++) {
         tell(stopped, { [`k${place}`]: place }, false, large);
     }
     tell(other, { a: 2n });
@@ -169,7 +169,7 @@ test("an unread watch stops when its buffer is full, delays no other, and resume
     const next = nextKeys(unread);
     await until(() => node.watches.length === 3);
     assert.deepEqual([node.watches[2]?.start.after[0]?.place, streams(node)], [3n, 1]);
-    tell(stopped, { late: 22n });
+    tell(stopped, { late: 8n });
     tell(node, { k4: 4n });
     assert.equal(await next, "k4");
 });

@@ -6,11 +6,12 @@
 import type * as pb from "../generated/kv/v1/kv.js";
 import { toBinary } from "../keys.js";
 
-const WATCH_BYTES_MAX = 1 << 20;
+/** Counts only keys and values. A stopped watch needs history to resume, so a burst of small commits must fit. */
+const WATCH_DATA_BYTES_MAX = 4 << 20;
 
 /** While the buffers of a client hold more than this together, each is limited to `WATCH_BYTES_MIN`. */
 const CLIENT_BYTES_MAX = 64 << 20;
-const WATCH_BYTES_MIN = 16 << 10;
+const WATCH_BYTES_MIN = 32 << 10;
 
 /** The memory of a decoded change or position, besides its keys and values. */
 const OVERHEAD_BYTES = 256;
@@ -28,7 +29,9 @@ export interface WatchMemory {
 
 export class WatchBuffer {
     readonly #memory: WatchMemory;
-    #queue: { readonly batch: ChangeBatch; readonly bytes: number }[] = [];
+    #queue: { readonly batch: ChangeBatch; readonly dataBytes: number }[] = [];
+    #dataBytes = 0;
+    /** The data with its overhead. */
     #bytes = 0;
     /** The messages of a commit whose last message has not arrived. */
     #begun: pb.KeyChange[][] = [];
@@ -49,16 +52,17 @@ export class WatchBuffer {
             this.#progress.set(range, { changes, position });
             return true;
         }
-        if (this.#bytes >= (this.#memory.bytes < CLIENT_BYTES_MAX ? WATCH_BYTES_MAX : WATCH_BYTES_MIN)) {
+        const exceedsShare = this.#memory.bytes >= CLIENT_BYTES_MAX && this.#bytes >= WATCH_BYTES_MIN;
+        if (this.#dataBytes >= WATCH_DATA_BYTES_MAX || exceedsShare) {
             this.#begun = [];
             return false;
         }
         this.#begun.push(changes);
         if (!goesOn) {
             for (const batch of [...this.#progress.values(), { changes: this.#begun.flat(), position }]) {
-                const bytes = batch.changes.reduce((sum, change) => sum + changeBytes(change), OVERHEAD_BYTES);
-                this.#queue.push({ batch, bytes });
-                this.#charge(bytes);
+                const dataBytes = batch.changes.reduce((sum, change) => sum + changeBytes(change), 0);
+                this.#queue.push({ batch, dataBytes });
+                this.#charge(dataBytes, overheadBytes(batch));
             }
             this.#progress.clear();
             this.#begun = [];
@@ -69,7 +73,7 @@ export class WatchBuffer {
     take(): ChangeBatch | undefined {
         const first = this.#queue.shift();
         if (first) {
-            this.#charge(-first.bytes);
+            this.#charge(-first.dataBytes, -overheadBytes(first.batch));
             return first.batch;
         }
         for (const [range, batch] of this.#progress) {
@@ -80,19 +84,24 @@ export class WatchBuffer {
     }
 
     clear(): void {
-        this.#charge(-this.#bytes);
+        this.#charge(-this.#dataBytes, this.#dataBytes - this.#bytes);
         this.#queue = [];
         this.#begun = [];
         this.#progress.clear();
     }
 
-    #charge(bytes: number): void {
-        this.#bytes += bytes;
-        this.#memory.bytes += bytes;
+    #charge(dataBytes: number, overhead: number): void {
+        this.#dataBytes += dataBytes;
+        this.#bytes += dataBytes + overhead;
+        this.#memory.bytes += dataBytes + overhead;
     }
+}
+
+function overheadBytes({ changes }: ChangeBatch): number {
+    return OVERHEAD_BYTES * (changes.length + 1);
 }
 
 function changeBytes({ entry, previous }: pb.KeyChange): number {
     const entryBytes = (found: pb.KeyValue | undefined): number => (found ? found.key.length + found.value.length : 0);
-    return OVERHEAD_BYTES + entryBytes(entry) + entryBytes(previous);
+    return entryBytes(entry) + entryBytes(previous);
 }
