@@ -42,9 +42,6 @@ classes! {
     Uploads "uploads" 2,
     /// Arriving messages of other nodes. A refusal ends the stream that carries all requests which a node forwards.
     Forwarded "forwarded" 1,
-    /// The account's part of the memory that connections need beyond their share of the budget. It is only set, and
-    /// never waited for.
-    Connections "connections" 0,
     /// The state of open watches and of waiters for locks, which may last for days.
     Watches "watches" 1,
     /// Redis commands, from their first byte until their reply.

@@ -44,10 +44,8 @@ fn every_class_keeps_its_guaranteed_share() {
     let account = Account::new(96 * MIB);
     let held = Class::ALL.map(|class| fill(|| account.charge(class, Owner::default())));
     for (class, charges) in Class::ALL.into_iter().zip(&held) {
-        let only_borrows = matches!(
-            class,
-            Class::Connections | Class::RedisLarge | Class::RedisForwarded | Class::RemoteReads | Class::Indexes
-        );
+        let only_borrows =
+            matches!(class, Class::RedisLarge | Class::RedisForwarded | Class::RemoteReads | Class::Indexes);
         assert!(charges.len() >= 2 || only_borrows, "{class:?} got {} MiB", charges.len());
     }
     assert_eq!(held[Class::Anonymous as usize].len(), 2, "anonymous callers do not borrow");

@@ -1,5 +1,5 @@
 //! A node handles many well-behaved connections: idle ones hold no buffers, a burst waits in the listen backlog, and
-//! hundreds of clients can log in at once. Those beyond their share of the budget borrow from the other shares.
+//! hundreds of clients can log in at once. Those beyond their share of the budget borrow from the caches.
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -63,7 +63,7 @@ async fn connections_beyond_their_share_borrow_from_the_budget_until_they_close(
     let node = cluster.node(1);
     let lent_bytes = async || {
         let metrics = Exposition::parse(&http::get(&node.http_address(), "/metrics").await?.1)?;
-        metrics.value("kv_memory_account_bytes", &[("class", "connections")])
+        metrics.value("kv_cache_lent_bytes", &[])
     };
     let mut kv = raw::kv(&node.address()).await?;
     let value = Bytes::from(vec![7; VALUE_BYTES_MAX]);

@@ -130,6 +130,8 @@ fn of_caches(now: &mut Registry, node: &NodeShared) {
         "Lookups of point reads that missed the row cache or the block cache",
         misses.clone(),
     );
+    let help = "Memory that the caches have lent to connections beyond their share of the budget";
+    now.register("kv_cache_lent_bytes", help, node.lent_cache_bytes.clone());
     let stats = node.host.context().data().cache_stats();
     for (cache, lookups) in [("row", stats.rows), ("block", stats.blocks)] {
         hits.get_or_create(&[("cache", cache)]).inc_by(lookups.hits);

@@ -1,25 +1,21 @@
 //! Makes room in the memory budget for the connections beyond their share of it.
 //!
 //! A connection takes from 2 KiB to over 48 KiB, mostly inside hyper and h2, where no account can count it. So the node
-//! measures instead: while its resident memory exceeds the budget, the caches and the memory account lend the
-//! difference. If the whole loan is not enough, or the connections are far beyond their share, the allocator stops
-//! caching freed pages. That also shrinks new connections, because the unused parts of their buffers then lie on pages that
-//! are not resident.
+//! measures instead: while its resident memory exceeds the budget, the caches lend the difference. If the whole loan is
+//! not enough, or the connections are far beyond their share, the allocator stops caching freed pages. That also shrinks
+//! new connections, because the unused parts of their buffers then lie on pages that are not resident.
+//!
+//! The memory account lends nothing: it would refuse the requests of those very connections.
 //!
 //! Invariants: the loan never exceeds what the connections may need beyond their share, so a node with few connections
 //! keeps its caches even during a large request; a node within its budget lends nothing more.
 //!
 //! Not here: the share of connections (`config::connections`); measuring the resident memory (`free_memory`).
 
-use kv_memory::{Charge, Class, Owner};
-
 use super::shared::NodeShared;
 
 /// The caches lend this much of their size. The rest keeps indexes, filters and the entries that followers need next.
 const CACHE_PERCENT_MAX: u64 = 75;
-
-/// The account lends 1/N of its size, which is at most half of the memory that its classes share.
-const ACCOUNT_DIVISOR: u64 = 8;
 
 /// The loan is repaid once the node is 1/N below its budget. The gap keeps the caches from oscillating.
 const REPAYMENT_DIVISOR: u64 = 8;
@@ -52,24 +48,21 @@ impl Loan {
     }
 }
 
-/// The caches, the account and the allocator of a node. Dropping this repays their loan.
+/// The caches and the allocator of a node. Dropping this repays their loan.
 pub(super) struct Lenders<'a> {
     shared: &'a NodeShared,
     loan: Loan,
-    /// The most that the caches and the account can lend together.
+    /// The most that the caches can lend together.
     bytes_max: u64,
     /// The part of `bytes_max` that is lent. Each lender gives this percentage of its own maximum.
     percent: u64,
-    charge: Charge,
 }
 
 impl<'a> Lenders<'a> {
     pub(super) fn new(shared: &'a NodeShared) -> Self {
         let shares = shared.config.memory();
-        let cache_bytes = shares.data_cache.saturating_add(shares.log) / 100 * CACHE_PERCENT_MAX;
-        let bytes_max = cache_bytes.saturating_add(shares.account() / ACCOUNT_DIVISOR).max(1);
-        let charge = shared.admission.memory().charge(Class::Connections, Owner::default());
-        Self { shared, loan: Loan::default(), bytes_max, percent: 0, charge }
+        let bytes_max = (shares.data_cache.saturating_add(shares.log) / 100 * CACHE_PERCENT_MAX).max(1);
+        Self { shared, loan: Loan::default(), bytes_max, percent: 0 }
     }
 
     /// Lends or repays after a measurement of the resident memory. Blocking.
@@ -85,12 +78,11 @@ impl<'a> Lenders<'a> {
             kv_raft::keep_free_memory(!loan.purges_eagerly);
         }
         self.loan = loan;
+        self.shared.lent_cache_bytes.set(loan.bytes.try_into().unwrap_or(i64::MAX));
         let percent = loan.bytes.saturating_mul(100) / self.bytes_max;
         if std::mem::replace(&mut self.percent, percent) == percent {
             return;
         }
-        let account_bytes = self.shared.config.memory().account() / ACCOUNT_DIVISOR / 100 * percent;
-        self.charge.set(usize::try_from(account_bytes).unwrap_or(usize::MAX));
         let kept_percent = (100 - percent * CACHE_PERCENT_MAX / 100) as u8;
         let engines = self.shared.host.context();
         engines.log().limit_cache(kept_percent);

@@ -95,6 +95,8 @@ pub struct NodeShared {
     pub connections: Gauge,
     /// The limits on connections, once the node serves clients.
     pub connection_limiter: OnceLock<Arc<ConnectionLimiter>>,
+    /// The memory that the caches have given up for connections beyond their share of the budget.
+    pub lent_cache_bytes: Gauge,
     /// Runs the reads that need the disk.
     pub disk_reads: Arc<DiskReads>,
     /// The client for RPCs to other nodes.

@@ -240,6 +240,7 @@ impl Node {
             admission,
             connections,
             connection_limiter: std::sync::OnceLock::new(),
+            lent_cache_bytes: Gauge::default(),
             administration,
             disk_reads,
             peers,
