@@ -97,7 +97,7 @@ impl Memory {
             self.commit(&batch);
             Ok(())
         };
-        let swept = sweep::orphans(&self.rows(), now, &sweep::LinkedValues::default(), &commit)
+        let swept = sweep::search_orphans(&self.rows(), now, &sweep::LinkedValues::default(), None, &commit)
             .and_then(|_| sweep::garbage(&self.rows(), &commit));
         swept.expect("memory can always be read");
     }

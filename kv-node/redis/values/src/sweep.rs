@@ -115,7 +115,7 @@ pub fn collect(rows: &Rc<dyn Rows>, key: Bytes, commit: Commit<'_>) -> Result<()
     }
     let owner = owner.filter(|_| listed.is_empty());
     // Newer pages come from a copy that is still staging them, or from a standby's first copy. The owner row lets
-    // `orphans` find them later, and the garbage row keeps the copy from publishing a value whose older pages are gone.
+    // `search_orphans` find them later, and the garbage row keeps the copy from publishing a value whose older pages are gone.
     if found.has_newer && owner.is_some() {
         return Ok(());
     }
@@ -180,11 +180,6 @@ fn deletion(rows: Vec<(Bytes, u64)>) -> Batch {
     }
 }
 
-/// Writes a garbage row for each value that its key no longer references. Returns the `earlier` of the next search.
-pub fn orphans(rows: &Rc<dyn Rows>, now: u64, earlier: &LinkedValues, commit: Commit<'_>) -> Result<LinkedValues> {
-    Ok(search_orphans(rows, now, earlier, None, commit)?.linked)
-}
-
 /// The result of a search for orphans.
 #[derive(Debug)]
 pub struct OrphanSearch {
@@ -194,7 +189,8 @@ pub struct OrphanSearch {
     pub values: Option<Vec<ValueId>>,
 }
 
-/// Like [`orphans`]. It needs no scan if it gets the `values` of a search since which no owner row was written.
+/// Writes a garbage row for each value that its key no longer references. It needs no scan if it gets the `values` of a
+/// search since which no owner row was written.
 pub fn search_orphans(
     rows: &Rc<dyn Rows>,
     now: u64,

@@ -313,7 +313,7 @@ fn sweep_between_steps(world: &RefCell<World>) {
     // A schedule may name any value at any time, live or not.
     let scheduled = std::mem::take(&mut world.borrow_mut().scheduled);
     let _ = scheduled.into_iter().try_for_each(|(id, version)| free_expired(&rows, id, version, &commit).map(drop));
-    let _ = orphans(&rows, if is_late { LATE_MS } else { 0 }, &super::LinkedValues::default(), &commit)
+    let _ = search_orphans(&rows, if is_late { LATE_MS } else { 0 }, &super::LinkedValues::default(), None, &commit)
         .and_then(|_| garbage(&rows, &commit));
 }
 

@@ -50,7 +50,7 @@ fn sweep_knowing(memory: &Memory, now: u64, earlier: &LinkedValues) -> LinkedVal
         memory.commit(&batch);
         Ok(())
     };
-    let linked = orphans(&rows, now, earlier, &commit).unwrap();
+    let linked = search_orphans(&rows, now, earlier, None, &commit).unwrap().linked;
     garbage(&rows, &commit).unwrap();
     linked
 }
@@ -149,7 +149,7 @@ fn a_value_with_a_recently_written_page_is_no_orphan() {
             memory.commit(&batch);
             Ok(())
         };
-        orphans(&rows, now, &LinkedValues::default(), &commit).unwrap();
+        search_orphans(&rows, now, &LinkedValues::default(), None, &commit).unwrap();
         assert_eq!(memory.count(&Sort::Garbage.prefix()), garbage_rows);
     }
 }
@@ -240,7 +240,7 @@ fn a_search_does_not_rewrite_the_garbage_row_of_a_flushed_value() {
     let memory = with_list();
     let linked = sweep_knowing(&memory, 0, &LinkedValues::default());
     memory.run("FLUSHDB");
-    orphans(&(Rc::new(memory.clone()) as Rc<dyn Rows>), 0, &linked, &|batch| panic!("{batch:?}")).unwrap();
+    search_orphans(&(Rc::new(memory.clone()) as Rc<dyn Rows>), 0, &linked, None, &|batch| panic!("{batch:?}")).unwrap();
 }
 
 #[test]
