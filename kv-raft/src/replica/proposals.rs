@@ -187,7 +187,9 @@ impl Replica {
         max_wait: Duration,
     ) -> Result<(), ProposeError> {
         let is_held = !max_wait.is_zero() && command.class() == Class::Forget;
-        if max_wait.is_zero() || (self.locks.has_waiting() && !is_held) {
+        // A split waits until transactions are forgotten. A delayed step would share its entry with the next prepare.
+        let is_awaited = self.locks.has_readers() || (self.locks.has_waiting() && !is_held);
+        if max_wait.is_zero() || is_awaited {
             return self.propose_into(command, deadline, slot);
         }
         let caller = || slot.results.caller(slot.number, deadline);

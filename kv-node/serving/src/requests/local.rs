@@ -117,9 +117,6 @@ impl Call<'_> {
         slot: ResultSlot<'_>,
         batch_delay: Duration,
     ) -> Result<(), ServiceError> {
-        // A split waits until transactions are forgotten. A delayed step would share its entry with the next prepare.
-        let is_urgent = !batch_delay.is_zero() && self.replica.has_waiting_readers();
-        let batch_delay = if is_urgent { Duration::ZERO } else { batch_delay };
         let proposed = self.replica.propose_patiently(command, Some(self.deadline), slot, batch_delay);
         proposed.map_err(|error| errors::propose(error, &self.routing(), self.shard))
     }
