@@ -10,7 +10,6 @@ import itertools
 import json
 import os
 import subprocess
-import tempfile
 import threading
 import unittest
 from collections.abc import Callable
@@ -21,7 +20,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from nodes import BINARIES, WAIT_SECONDS, Node, await_catalog, cluster, kvctl
+from nodes import BINARIES, WAIT_SECONDS, Node, await_catalog, cluster, kvctl, node_directory
 from ports import grpc_port, http_port
 from tiers import HANG_SECONDS, choose
 
@@ -169,7 +168,7 @@ def nodes() -> list[Node]:
 
 
 def start_dev_node(host: str) -> Node:
-    directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-")))
+    directory = cleanup.enter_context(node_directory())
     arguments = ["--dev", f"--listen={host}:{grpc_port()}", f"--http-listen={host}:{http_port()}"]
     node = Node(
         host, directory, [*arguments, f"--redis-listen={host}:0"], {}, [f"http://{host}:{http_port()}/readyz"], 30

@@ -206,10 +206,20 @@ def logs_kept_on_failure(nodes: Sequence[Node]) -> Iterator[None]:
 
 
 @contextmanager
+def node_directory() -> Iterator[Path]:
+    """A temporary directory for nodes. At exit, `TemporaryDirectory` would remove it while they are still running."""
+    directory = Path(tempfile.mkdtemp(prefix="kv-test-"))
+    try:
+        yield directory
+    finally:
+        shutil.rmtree(directory)
+
+
+@contextmanager
 def cluster_of(make: Callable[[Path], list[Node]], check: str = "doctor") -> Iterator[list[Node]]:
     """Starts all nodes at once, and waits until the kvctl command `check` finds nothing wrong."""
     with ExitStack() as cleanup:
-        nodes = make(Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))))
+        nodes = make(cleanup.enter_context(node_directory()))
         cleanup.enter_context(logs_kept_on_failure(nodes))
         for node in nodes:
             node.env["KV_BACKUP_FOLDER"] = str(node.directory)
