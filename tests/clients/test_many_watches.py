@@ -18,8 +18,8 @@ CONCURRENT_COMMANDS = 32
 # A driver may keep a thread for each concurrent command, and the library needs a few for its stream.
 NEW_THREADS_MAX = CONCURRENT_COMMANDS + 8
 UNREAD_WATCHES = 3
-# Together about three times the buffer of a watch.
-LARGE_VALUES = [f"{number:02}" * 100_000 for number in range(16)]
+# Together they exceed the 4 MiB that a watch may buffer.
+LARGE_VALUES = [f"{number:02}" * 100_000 for number in range(32)]
 
 
 def concurrently[Item, Result](action: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
