@@ -6,8 +6,7 @@ use crate::pb::admin::v1::Keyspace;
 pub const CONSUMER_RETENTION_SECONDS: u64 = 3600;
 
 impl Keyspace {
-    /// Returns whether the keyspace has had no retention since its creation. A retention of 0 is otherwise an
-    /// operator's choice.
+    /// Returns whether the keyspace has had no retention since its creation, and no operator has set it to 0.
     #[must_use]
     pub fn has_never_had_retention(&self) -> bool {
         self.retention_seconds == 0 && self.first_retention_seconds.is_none()

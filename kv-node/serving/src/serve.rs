@@ -57,11 +57,11 @@ use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_raft::command::LeaseStatus;
 use kv_raft::panic_failpoint;
 use kv_raft::replica::{ProposeResult, ProposeResults, Replica, ResultSlot};
 use tokio::time::Instant;
 
+use self::consumer_groups::RefusedCreations;
 use self::counters::CounterQueues;
 use self::forward::{ForwardFailure, RemoteTarget};
 pub(crate) use self::memory::forwarded_client;
@@ -84,6 +84,7 @@ pub struct Server {
     contention: Arc<Contention>,
     coordinator: Arc<Coordinator>,
     counters: Arc<CounterQueues>,
+    refused_creations: Arc<RefusedCreations>,
     redis_deadlines: Arc<RedisDeadlines>,
     response_sizes: Arc<ResponseSizes>,
 }
@@ -177,6 +178,7 @@ impl Server {
             contention: Arc::default(),
             coordinator: Arc::new(Coordinator::new()),
             counters: Arc::default(),
+            refused_creations: Arc::default(),
             response_sizes: Arc::new(ResponseSizes::new()),
         }
     }
@@ -267,18 +269,6 @@ impl Server {
     ) -> ControlFlow<Served, RequestFuture<'_>> {
         let result = proposal_response(&self.local(&target, call.admission.deadline), &call.request, answer);
         self.complete(call, result)
-    }
-
-    /// Returns a future that applies an unblocked write with adds, without routing it again.
-    fn add_locally(&self, call: AdmittedRequest, target: LocalTarget, keys: Keys) -> RequestFuture<'_> {
-        Box::pin(async move {
-            let result =
-                self.add_to_counters(target, &call.request, keys, LeaseStatus::UNREAD, call.admission.deadline).await;
-            match self.complete(call, result) {
-                ControlFlow::Break(served) => served,
-                ControlFlow::Continue(running) => running.await,
-            }
-        })
     }
 
     /// Completes a write with the result of its first attempt on the local replica, or routes it again.

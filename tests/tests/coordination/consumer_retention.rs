@@ -10,6 +10,7 @@ use futures::TryStreamExt as _;
 use kv_client::Keyspace;
 use kv_proto::pb::admin::v1::ReplicaStatus;
 use kv_tests::cluster::settings::Settings;
+use kv_tests::command_output::CommandOutput;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 use tokio::time::timeout;
@@ -93,12 +94,16 @@ async fn any_writer_turns_retention_on_once_and_an_operators_choice_stands() -> 
     writer.consumer("app/index").prefix("app/").await?.leave().await;
     ensure!(retention(&site, "shop").await? == 0);
     wait::until("doctor's note", HANG_TIMEOUT, || async {
-        let report = site.run("doctor --quick").await?;
+        let report = CommandOutput::of(&mut site.command(None, "doctor --quick")?).await?.stdout;
         ensure!(report.contains("kvctl keyspace update shop --retention 1h"), "{report}");
         Ok(())
     })
     .await?;
 
+    let plain = site.keyspace("plain", "--range").await?;
+    site.run("keyspace update plain --retention 0s").await?;
+    plain.consumer("mails").await?.leave().await;
+    ensure!(retention(&site, "plain").await? == 0);
     site.keyspace("short", "--retention 1m").await?.consumer("mails").await?.leave().await;
     ensure!(retention(&site, "short").await? == 60);
     site.cluster.finish().await
@@ -119,6 +124,19 @@ async fn a_group_that_a_quota_refuses_changes_no_retention() -> Result<()> {
     let creation = shop.batch().require_absent("consumer:{a}").put("consumer:{a}", "1 ").put("consumer:{a}:part:0", "");
     let error = refusal(creation.timeout(NO_RETRY).await)?;
     ensure!(error.contains("space of tenant") && retention(&site, "shop").await? == 0, "{error}");
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_client_that_races_for_the_first_group_must_take_new_positions() -> Result<()> {
+    let site = Site::start(Settings::default().nodes(1).shards(2)).await?;
+    let other = site.cluster.client().await?;
+    let mut applied = Vec::new();
+    for client in [&site.client, &other, &other] {
+        let batch = client.batch().require_absent("consumer:{a}").put("consumer:{a}", "1 ");
+        applied.push(batch.put("consumer:{a}:part:0", "").await?.applied());
+    }
+    ensure!(applied == [false, false, true], "{applied:?}");
     site.cluster.finish().await
 }
 

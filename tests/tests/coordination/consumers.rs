@@ -327,6 +327,7 @@ async fn consumer_read_runs_its_command_for_each_change_until_it_succeeds_despit
         Ok(())
     })
     .await?;
+    kvctl::expect(&endpoints, &["keyspace", "update", "default", "--retention", "0s", "--yes"], 0).await?;
     client.put("job/1", "a").await?;
     wait::until("the first member's command to start", HANG_TIMEOUT, || async {
         ensure!(lines().contains("first put job/1 a"), "{:?}", lines());

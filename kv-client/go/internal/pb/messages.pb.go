@@ -2914,30 +2914,30 @@ func (x *WatchBlocked) GetBytes() uint64 {
 }
 
 type Keyspace struct {
-	state                   protoimpl.MessageState `protogen:"open.v1"`
-	KeyspaceId              uint32                 `protobuf:"varint,1,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
-	Name                    string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Kind                    KeyspaceKind           `protobuf:"varint,3,opt,name=kind,proto3,enum=example.kv.internal.KeyspaceKind" json:"kind,omitempty"`
-	Replicas                uint32                 `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
-	RetentionSeconds        uint64                 `protobuf:"varint,5,opt,name=retention_seconds,json=retentionSeconds,proto3" json:"retention_seconds,omitempty"`
-	State                   KeyspaceState          `protobuf:"varint,6,opt,name=state,proto3,enum=example.kv.internal.KeyspaceState" json:"state,omitempty"`
-	Epoch                   uint64                 `protobuf:"varint,7,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	TenantId                uint64                 `protobuf:"varint,8,opt,name=tenant_id,json=tenantId,proto3" json:"tenant_id,omitempty"`
-	Audit                   AuditLevel             `protobuf:"varint,9,opt,name=audit,proto3,enum=example.kv.internal.AuditLevel" json:"audit,omitempty"`
-	MaxAgeSeconds           uint64                 `protobuf:"varint,10,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
-	Split                   SplitMode              `protobuf:"varint,11,opt,name=split,proto3,enum=example.kv.internal.SplitMode" json:"split,omitempty"`
-	SplitBytes              uint64                 `protobuf:"varint,12,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`
-	LeaderZones             []string               `protobuf:"bytes,13,rep,name=leader_zones,json=leaderZones,proto3" json:"leader_zones,omitempty"`
-	FirstRetentionSeconds   *uint64                `protobuf:"varint,14,opt,name=first_retention_seconds,json=firstRetentionSeconds,proto3,oneof" json:"first_retention_seconds,omitempty"`
-	Link                    *KeyspaceLink          `protobuf:"bytes,15,opt,name=link,proto3" json:"link,omitempty"`
-	Lineage                 *KeyspaceLineage       `protobuf:"bytes,16,opt,name=lineage,proto3" json:"lineage,omitempty"`
-	Etcd                    *EtcdKeyspace          `protobuf:"bytes,17,opt,name=etcd,proto3" json:"etcd,omitempty"`
-	IsRedisCopy             bool                   `protobuf:"varint,18,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
-	FastFailover            bool                   `protobuf:"varint,19,opt,name=fast_failover,json=fastFailover,proto3" json:"fast_failover,omitempty"`
-	FormerVoters            []*VoterSet            `protobuf:"bytes,20,rep,name=former_voters,json=formerVoters,proto3" json:"former_voters,omitempty"`
-	IsRetentionForConsumers bool                   `protobuf:"varint,21,opt,name=is_retention_for_consumers,json=isRetentionForConsumers,proto3" json:"is_retention_for_consumers,omitempty"`
-	unknownFields           protoimpl.UnknownFields
-	sizeCache               protoimpl.SizeCache
+	state                  protoimpl.MessageState `protogen:"open.v1"`
+	KeyspaceId             uint32                 `protobuf:"varint,1,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
+	Name                   string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Kind                   KeyspaceKind           `protobuf:"varint,3,opt,name=kind,proto3,enum=example.kv.internal.KeyspaceKind" json:"kind,omitempty"`
+	Replicas               uint32                 `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	RetentionSeconds       uint64                 `protobuf:"varint,5,opt,name=retention_seconds,json=retentionSeconds,proto3" json:"retention_seconds,omitempty"`
+	State                  KeyspaceState          `protobuf:"varint,6,opt,name=state,proto3,enum=example.kv.internal.KeyspaceState" json:"state,omitempty"`
+	Epoch                  uint64                 `protobuf:"varint,7,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	TenantId               uint64                 `protobuf:"varint,8,opt,name=tenant_id,json=tenantId,proto3" json:"tenant_id,omitempty"`
+	Audit                  AuditLevel             `protobuf:"varint,9,opt,name=audit,proto3,enum=example.kv.internal.AuditLevel" json:"audit,omitempty"`
+	MaxAgeSeconds          uint64                 `protobuf:"varint,10,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
+	Split                  SplitMode              `protobuf:"varint,11,opt,name=split,proto3,enum=example.kv.internal.SplitMode" json:"split,omitempty"`
+	SplitBytes             uint64                 `protobuf:"varint,12,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`
+	LeaderZones            []string               `protobuf:"bytes,13,rep,name=leader_zones,json=leaderZones,proto3" json:"leader_zones,omitempty"`
+	FirstRetentionSeconds  *uint64                `protobuf:"varint,14,opt,name=first_retention_seconds,json=firstRetentionSeconds,proto3,oneof" json:"first_retention_seconds,omitempty"`
+	Link                   *KeyspaceLink          `protobuf:"bytes,15,opt,name=link,proto3" json:"link,omitempty"`
+	Lineage                *KeyspaceLineage       `protobuf:"bytes,16,opt,name=lineage,proto3" json:"lineage,omitempty"`
+	Etcd                   *EtcdKeyspace          `protobuf:"bytes,17,opt,name=etcd,proto3" json:"etcd,omitempty"`
+	IsRedisCopy            bool                   `protobuf:"varint,18,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
+	FastFailover           bool                   `protobuf:"varint,19,opt,name=fast_failover,json=fastFailover,proto3" json:"fast_failover,omitempty"`
+	FormerVoters           []*VoterSet            `protobuf:"bytes,20,rep,name=former_voters,json=formerVoters,proto3" json:"former_voters,omitempty"`
+	ConsumerRetentionSetMs uint64                 `protobuf:"varint,21,opt,name=consumer_retention_set_ms,json=consumerRetentionSetMs,proto3" json:"consumer_retention_set_ms,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *Keyspace) Reset() {
@@ -3110,11 +3110,11 @@ func (x *Keyspace) GetFormerVoters() []*VoterSet {
 	return nil
 }
 
-func (x *Keyspace) GetIsRetentionForConsumers() bool {
+func (x *Keyspace) GetConsumerRetentionSetMs() uint64 {
 	if x != nil {
-		return x.IsRetentionForConsumers
+		return x.ConsumerRetentionSetMs
 	}
-	return false
+	return 0
 }
 
 type KeyspaceListing struct {
@@ -7705,7 +7705,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12.\n" +
 	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"$\n" +
 	"\fWatchBlocked\x12\x14\n" +
-	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\"\xd6\a\n" +
+	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\"\xd4\a\n" +
 	"\bKeyspace\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\rR\n" +
 	"keyspaceId\x12\x12\n" +
@@ -7729,8 +7729,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x04etcd\x18\x11 \x01(\v2!.example.kv.internal.EtcdKeyspaceR\x04etcd\x12\"\n" +
 	"\ris_redis_copy\x18\x12 \x01(\bR\visRedisCopy\x12#\n" +
 	"\rfast_failover\x18\x13 \x01(\bR\ffastFailover\x12B\n" +
-	"\rformer_voters\x18\x14 \x03(\v2\x1d.example.kv.internal.VoterSetR\fformerVoters\x12;\n" +
-	"\x1ais_retention_for_consumers\x18\x15 \x01(\bR\x17isRetentionForConsumersB\x1a\n" +
+	"\rformer_voters\x18\x14 \x03(\v2\x1d.example.kv.internal.VoterSetR\fformerVoters\x129\n" +
+	"\x19consumer_retention_set_ms\x18\x15 \x01(\x04R\x16consumerRetentionSetMsB\x1a\n" +
 	"\x18_first_retention_seconds\"d\n" +
 	"\x0fKeyspaceListing\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\x12\x16\n" +

@@ -34,7 +34,7 @@ impl Administration<NodeShared> for FrontendCalls {
         keyspace: &Keyspace,
         actor: Actor,
         until: Instant,
-    ) -> Result<bool, ServiceError> {
+    ) -> Result<(), ServiceError> {
         AdminApi::new(node).retain_for_consumers(keyspace, actor, until).await
     }
 

@@ -161,7 +161,14 @@ pub fn update(
         }
         keyspace.first_retention_seconds.get_or_insert(keyspace.retention_seconds);
         keyspace.retention_seconds = retention;
-        keyspace.is_retention_for_consumers = request.is_for_consumers;
+        keyspace.consumer_retention_set_ms = if request.is_for_consumers { now_ms } else { 0 };
+    }
+    // An explicit 0 keeps consumer groups from setting a retention. A new standby only copies its primary's settings.
+    if request.retention_seconds == Some(0)
+        && request.link.is_none()
+        && of_catalog(cluster(records)?.feature_level, 0).0 >= LEASES
+    {
+        keyspace.first_retention_seconds.get_or_insert(0);
     }
     if let Some(link) = &request.link {
         require_level(records, SCHEDULES, "standby keyspaces")?;

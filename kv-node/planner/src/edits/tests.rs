@@ -1,5 +1,6 @@
 mod lost_nodes;
 mod references;
+mod retention;
 
 use bytes::Bytes;
 use kv_node_catalog::records::Records;
@@ -267,25 +268,6 @@ fn a_keyspace_configures_how_its_shards_are_split_and_where_they_are_led() {
             Err(ServiceError::Invalid { violations }) => assert_eq!(violations[0].field, field, "{request:?}"),
             other => unreachable!("{request:?}: {other:?}"),
         }
-    }
-}
-
-#[test]
-fn a_consumer_group_sets_only_a_retention_that_has_never_been_set() {
-    let mut records = with_keyspace(kv_proto::levels::NEWEST);
-    let name = records.keyspaces.values().last().unwrap().name.clone();
-    let mut update = |seconds, is_for_consumers| {
-        let retention_seconds = Some(seconds);
-        let request =
-            UpdateKeyspaceRequest { name: name.clone(), retention_seconds, is_for_consumers, ..Default::default() };
-        let (change, keyspace) = keyspaces::update(&records, &request, 7).unwrap();
-        records = change.applied_to(&records, Timestamp(records.version + 1));
-        (keyspace.retention_seconds, keyspace.is_retention_for_consumers)
-    };
-    assert_eq!(update(3600, true), (3600, true));
-    for chosen in [60, 0] {
-        assert_eq!(update(chosen, false), (chosen, false));
-        assert_eq!(update(3600, true), (chosen, false), "the operator's choice stands");
     }
 }
 

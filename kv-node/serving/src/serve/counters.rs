@@ -9,6 +9,7 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::poll_fn;
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use super::{LocalTarget, Server};
+use super::{AdmittedRequest, LocalTarget, RequestFuture, Server};
 use crate::requests::counters::chain::{Chain, Counter, Counters};
 use crate::requests::{self, Keys, check_write, counters, local};
 
@@ -144,6 +145,18 @@ impl CounterQueues {
 }
 
 impl Server {
+    /// Returns a future that applies an unblocked write with adds, without routing it again.
+    pub(super) fn add_locally(&self, call: AdmittedRequest, target: LocalTarget, keys: Keys) -> RequestFuture<'_> {
+        Box::pin(async move {
+            let result =
+                self.add_to_counters(target, &call.request, keys, LeaseStatus::UNREAD, call.admission.deadline).await;
+            match self.complete(call, result) {
+                ControlFlow::Break(served) => served,
+                ControlFlow::Continue(running) => running.await,
+            }
+        })
+    }
+
     /// Applies an increment, or a batch or prepare with adds, on the local replica.
     pub(super) async fn add_to_counters(
         &self,

@@ -19,14 +19,14 @@ pub trait Administration<N>: Send + Sync {
     async fn create_on_first_use(&self, node: Arc<N>, name: &str, etcd: bool) -> Result<Option<Status>, ServiceError>;
 
     /// Gives a keyspace that has never had a retention the one for consumer groups, in the name of `actor`, and waits
-    /// until all its shards keep history. Returns whether any of them had yet to begin with that.
+    /// until all its shards keep history.
     async fn retain_for_consumers(
         &self,
         node: Arc<N>,
         keyspace: &Keyspace,
         actor: Actor,
         until: Instant,
-    ) -> Result<bool, ServiceError>;
+    ) -> Result<(), ServiceError>;
 
     /// Changes cluster settings for the request's caller.
     async fn update_settings(&self, node: Arc<N>, request: Request<UpdateSettingsRequest>) -> Result<(), Status>;

@@ -1239,7 +1239,7 @@ class DeleteKeyspaceResponse(_message.Message):
     def __init__(self, keyspace: _Optional[_Union[Keyspace, _Mapping]] = ...) -> None: ...
 
 class Keyspace(_message.Message):
-    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage", "etcd", "is_redis_copy", "fast_failover", "former_voters", "is_retention_for_consumers")
+    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage", "etcd", "is_redis_copy", "fast_failover", "former_voters", "consumer_retention_set_ms")
     KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -1260,7 +1260,7 @@ class Keyspace(_message.Message):
     IS_REDIS_COPY_FIELD_NUMBER: _ClassVar[int]
     FAST_FAILOVER_FIELD_NUMBER: _ClassVar[int]
     FORMER_VOTERS_FIELD_NUMBER: _ClassVar[int]
-    IS_RETENTION_FOR_CONSUMERS_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_RETENTION_SET_MS_FIELD_NUMBER: _ClassVar[int]
     keyspace_id: int
     name: str
     kind: KeyspaceKind
@@ -1281,8 +1281,8 @@ class Keyspace(_message.Message):
     is_redis_copy: bool
     fast_failover: bool
     former_voters: _containers.RepeatedCompositeFieldContainer[VoterSet]
-    is_retention_for_consumers: bool
-    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ..., etcd: _Optional[_Union[EtcdKeyspace, _Mapping]] = ..., is_redis_copy: _Optional[bool] = ..., fast_failover: _Optional[bool] = ..., former_voters: _Optional[_Iterable[_Union[VoterSet, _Mapping]]] = ..., is_retention_for_consumers: _Optional[bool] = ...) -> None: ...
+    consumer_retention_set_ms: int
+    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ..., etcd: _Optional[_Union[EtcdKeyspace, _Mapping]] = ..., is_redis_copy: _Optional[bool] = ..., fast_failover: _Optional[bool] = ..., former_voters: _Optional[_Iterable[_Union[VoterSet, _Mapping]]] = ..., consumer_retention_set_ms: _Optional[int] = ...) -> None: ...
 
 class KeyspaceListing(_message.Message):
     __slots__ = ("keyspace", "shards")

@@ -41,14 +41,13 @@ impl AdminApi {
         keyspace: &Keyspace,
         actor: Actor,
         until: Instant,
-    ) -> Result<bool, ServiceError> {
+    ) -> Result<(), ServiceError> {
         let unready = |cause: &str| {
             let name = &keyspace.name;
             not_ready(format!("keyspace {name:?} needs a retention for its consumer group, but {cause}"), POLL_INTERVAL)
         };
         let id = KeyspaceId(keyspace.keyspace_id);
-        let sets_retention = keyspace.has_never_had_retention();
-        if sets_retention {
+        if keyspace.has_never_had_retention() {
             let update = UpdateKeyspaceRequest {
                 name: keyspace.name.clone(),
                 retention_seconds: Some(CONSUMER_RETENTION_SECONDS),
@@ -66,22 +65,20 @@ impl AdminApi {
             }
         }
         let waited = timeout_at(until, self.await_history(id, until)).await;
-        Ok(waited.map_err(|_| unready("not all of its shards have confirmed it"))? || sets_retention)
+        waited.map_err(|_| unready("not all of its shards have confirmed it"))
     }
 
-    /// Waits until all shards have applied the keyspace's retention, if it has one. Returns whether one of them had not.
-    async fn await_history(&self, keyspace: KeyspaceId, until: Instant) -> bool {
-        let mut was_missing = false;
+    /// Waits until all shards have applied the keyspace's retention, if it has one.
+    async fn await_history(&self, keyspace: KeyspaceId, until: Instant) {
         loop {
             let view = self.shared.view.load_full();
             if view.keyspace_by_id(keyspace).is_none_or(|known| known.retention_seconds == 0) {
-                return was_missing;
+                return;
             }
             let asked = stream::iter(view.shards_of(keyspace)).map(|shard| self.keeps_history(shard, until));
             let answers: Vec<Option<bool>> = asked.buffer_unordered(SHARDS_AT_ONCE).collect().await;
-            was_missing |= answers.contains(&Some(false));
             if answers.iter().all(|answer| *answer == Some(true)) {
-                return was_missing;
+                return;
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -82,7 +82,7 @@ fn retention_change(before: &Keyspace, after: &Keyspace) -> Option<Description> 
             return None;
         }
         0 => format!("The retention of keyspace {name} was turned off"),
-        seconds if after.is_retention_for_consumers => {
+        seconds if after.consumer_retention_set_ms != 0 => {
             format!("Keyspace {name} got a retention of {seconds} s for its first consumer group")
         }
         seconds => format!("The retention of keyspace {name} was set to {seconds} s"),
@@ -157,13 +157,12 @@ mod tests {
 
     #[test]
     fn a_change_of_the_retention_is_described_with_its_cause() {
-        let catalog = |retention_seconds, is_retention_for_consumers| {
+        let catalog = |retention_seconds, consumer_retention_set_ms| {
             let name = "shop".into();
-            let keyspace = Keyspace { name, retention_seconds, is_retention_for_consumers, ..Default::default() };
+            let keyspace = Keyspace { name, retention_seconds, consumer_retention_set_ms, ..Default::default() };
             Catalog { keyspaces: vec![keyspace], ..Default::default() }
         };
-        let versions =
-            [catalog(0, false), catalog(3600, true), catalog(3600, true), catalog(60, false), catalog(0, false)];
+        let versions = [catalog(0, 0), catalog(3600, 7), catalog(3600, 7), catalog(60, 0), catalog(0, 0)];
         let changes = versions.array_windows().flat_map(|[before, after]| catalog_changes(before, after));
         let expected = [
             "Keyspace shop got a retention of 3600 s for its first consumer group",

@@ -80,7 +80,7 @@ export interface Keyspace {
   isRedisCopy: boolean;
   fastFailover: boolean;
   formerVoters: VoterSet[];
-  isRetentionForConsumers: boolean;
+  consumerRetentionSetMs: bigint;
 }
 
 export interface VoterSet {
@@ -175,7 +175,7 @@ function createBaseKeyspace(): Keyspace {
     isRedisCopy: false,
     fastFailover: false,
     formerVoters: [],
-    isRetentionForConsumers: false,
+    consumerRetentionSetMs: 0n,
   };
 }
 
@@ -259,8 +259,11 @@ export const Keyspace: MessageFns<Keyspace> = {
     for (const v of message.formerVoters) {
       VoterSet.encode(v!, writer.uint32(162).fork()).join();
     }
-    if (message.isRetentionForConsumers !== false) {
-      writer.uint32(168).bool(message.isRetentionForConsumers);
+    if (message.consumerRetentionSetMs !== 0n) {
+      if (BigInt.asUintN(64, message.consumerRetentionSetMs) !== message.consumerRetentionSetMs) {
+        throw new globalThis.Error("value provided for field message.consumerRetentionSetMs of type uint64 too large");
+      }
+      writer.uint32(168).uint64(message.consumerRetentionSetMs);
     }
     return writer;
   },
@@ -443,7 +446,7 @@ export const Keyspace: MessageFns<Keyspace> = {
               break;
             }
 
-            message.isRetentionForConsumers = reader.bool();
+            message.consumerRetentionSetMs = reader.uint64() as bigint;
             continue;
           }
         }
