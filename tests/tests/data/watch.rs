@@ -11,6 +11,8 @@ mod moved_keys;
 
 mod shared_stream;
 
+mod unread;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
