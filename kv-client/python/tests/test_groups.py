@@ -187,12 +187,14 @@ def test_a_campaign_times_out_and_closing_an_observer_ends_its_loop(client: kv.C
     assert rest.result(PATIENT) == []
 
 
-def test_a_release_ends_only_its_own_snapshot(client: kv.Client) -> None:
-    first, second = client.snapshot(3600), client.snapshot(3600)
-    client.put("pinned", "new")
-    client.release_snapshot(first)
+def test_a_release_ends_only_its_own_snapshot(client: kv.Client, name: str) -> None:
+    # Consumer groups have given `default` a retention, which keeps every snapshot readable.
+    keys = client.create_keyspace(name, shards=1)
+    first, second = keys.snapshot(3600), keys.snapshot(3600)
+    keys.put("pinned", "new")
+    keys.release_snapshot(first)
     with pytest.raises(kv.KvError):
-        client.get("pinned", read=first)
+        keys.get("pinned", read=first)
     with pytest.raises(kv.KvError, match="must be a result of"):
-        client.release_snapshot(kv.Snapshot(second.at))
-    assert client.get("pinned", read=second) is None
+        keys.release_snapshot(kv.Snapshot(second.at))
+    assert keys.get("pinned", read=second) is None

@@ -12,14 +12,15 @@ from kv_client._connection import watch_stream
 from kv_client._connection.watch_stream import Feed, WatchStream
 from kv_client._generated import messages as pb
 from kv_client._positions import Positions
-from kv_client._requests.watch_buffer import BUFFER_BYTES_MAX, FULL, WatchBuffer
+from kv_client._requests.watch_buffer import FULL, WatchBuffer
+from kv_client._watch_memory import BUFFER_BYTES_MAX, BUFFER_BYTES_MIN, CLIENT_BYTES_MAX, EVENT_BYTES, WatchMemory
 from test_scripted import at, stored, told
 
 STARTED = pb.WatchResponse(started=pb.WatchStarted(positions=[at(1)]))
 
 
-def started_buffer() -> WatchBuffer:
-    buffer = WatchBuffer(pb.StartWatch(), Positions())
+def started_buffer(memory: WatchMemory | None = None) -> WatchBuffer:
+    buffer = WatchBuffer(pb.StartWatch(), Positions(), memory or WatchMemory())
     assert buffer.receive(STARTED) is None
     return buffer
 
@@ -37,7 +38,7 @@ def test_progress_never_fills_a_buffer_or_passes_an_unread_commit() -> None:
     assert (taken(buffer), bytes(buffer.consumed)) == (b"", stored(9999))
 
 
-def test_a_buffer_is_full_only_after_a_whole_commit_and_until_it_is_drained() -> None:
+def test_a_buffer_is_full_only_after_a_whole_commit_and_until_it_is_half_empty() -> None:
     buffer, large = started_buffer(), told(None, b=3)
     large.changes.changes[0].entry.value = bytes(BUFFER_BYTES_MAX)
     assert [buffer.receive(response) for response in (told(2, a=2), large, told(3, c=3))] == [None, None, FULL]
@@ -46,8 +47,23 @@ def test_a_buffer_is_full_only_after_a_whole_commit_and_until_it_is_drained() ->
     assert list(buffer.restart().after) == [at(3)]
 
 
+def test_buffers_shrink_only_while_the_client_holds_too_much() -> None:
+    memory = WatchMemory()
+    slow, other = started_buffer(memory), started_buffer(memory)
+    assert not any(slow.receive(told(place, a=place)) for place in range(2, 20_000))
+    memory.add(CLIENT_BYTES_MAX, 0)
+    failures = [other.receive(told(place, a=place)) for place in range(2, 2 + BUFFER_BYTES_MIN // EVENT_BYTES)]
+    assert (any(failures[:-1]), failures[-1]) == (False, FULL)
+    memory.add(-CLIENT_BYTES_MAX, 0)
+    slow.leave_account()
+    assert taken(slow) == b"a"
+    while other.take():
+        assert other.has_room.value
+    assert memory.used == 0
+
+
 def test_a_start_version_must_be_confirmed_and_is_not_sent_again() -> None:
-    buffer = WatchBuffer(pb.StartWatch(after_timestamp=7), Positions())
+    buffer = WatchBuffer(pb.StartWatch(after_timestamp=7), Positions(), WatchMemory())
     refusal = buffer.receive(STARTED)
     assert (refusal and refusal.reason, buffer.restart()) == ("REFUSED", pb.StartWatch(after_timestamp=7))
     assert buffer.receive(pb.WatchResponse(started=pb.WatchStarted(positions=[at(7)], after_timestamp=7))) is None
@@ -71,6 +87,7 @@ def test_a_stream_separates_its_watches_and_stops_only_those_that_it_has_sent() 
     stream, buffers = WatchStream(), [started_buffer() for _ in range(3)]
     first, unsent, last = map(add, buffers)
     unsent.close()
+    assert (first.starts_ahead(), last.starts_ahead()) == (0, 2)
     assert [pulled(), pulled()] == [(1, "start"), (3, "start")]
     send(first, told(None, a=2))
     send(last, told(2, x=2))
@@ -106,10 +123,10 @@ def test_an_unread_watch_delays_no_other_and_then_receives_every_change_once(sho
 
     with shop.watch(prefix="large:") as unread, shop.watch(prefix="large:") as read:
         written = []
-        for number in range(32):
-            written.append(shop.put(f"large:{number}", bytes(BUFFER_BYTES_MAX // 4)))
+        for number in range(48):
+            written.append(shop.put(f"large:{number}", bytes(BUFFER_BYTES_MAX // 16)))
             assert versions(read, 1) == written[-1:]
-        assert unread._watching._buffer._size < 3 * BUFFER_BYTES_MAX
+        assert unread._watching._buffer._size < 2 * BUFFER_BYTES_MAX
         written.append(shop.put("large:last", ""))
         assert versions(unread, len(written)) == written
         assert unread.poll(0) is None

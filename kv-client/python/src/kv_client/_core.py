@@ -21,6 +21,7 @@ from ._options import Options
 from ._routes import Routes
 from ._session import Lane
 from ._waiting import Cell, Wait
+from ._watch_memory import WatchMemory
 from .data import Seconds
 from .errors import ClosedError, DeadlineExceededError, Outcome
 
@@ -66,6 +67,9 @@ class Core:
         self.cluster = cluster
         self.seen = 0
         """The highest timestamp that a node told. What is written from then on gets a later one, in whatever shard."""
+        self.watch_memory = WatchMemory()
+        self.watch_searches = 0
+        """The number of watches that are looking for a node. Only the background loop changes it."""
         self.closed: Cell[bool] = Cell()
         self._answered = 0
         self._lock = threading.Lock()

@@ -28,16 +28,17 @@ ENDED_BY_NODE = silent(Silence.LOST, "the node ended the watch")
 class Feed:
     """One watch on a stream."""
 
-    def __init__(self, stream: WatchStream, number: int, receive: Receiver) -> None:
+    def __init__(self, stream: WatchStream, number: int, receive: Receiver, turn: int) -> None:
+        """`turn` is the stream's count of confirmations once the earlier starts have theirs."""
         self.number = number
         self.receive = receive
         self.started: Cell[bool] = Cell()
         self.ended: Cell[Failure] = Cell()
         self._stream = stream
+        self._turn = turn
 
     def starts_ahead(self) -> int:
-        """The number of watches that were requested between the stream's latest confirmed one and this one."""
-        return max(self.number - self._stream.last_started - 1, 0)
+        return max(self._turn - self._stream.confirmations, 0)
 
     def close(self, why: Failure = STOPPED) -> None:
         self._stream.remove(self, why)
@@ -48,10 +49,10 @@ class WatchStream:
 
     def __init__(self) -> None:
         self.is_ended = False
-        self.last_started = 0
-        """The highest id that the node has confirmed."""
+        self.confirmations = 0
         self._ids = itertools.count(1)
         self._feeds: dict[int, Feed] = {}
+        self._unconfirmed: set[int] = set()
         self._unsent: OrderedDict[int, pb.WatchRequest] = OrderedDict()
         self._stream: Stream | None = None
         self._changed = threading.Condition()
@@ -61,7 +62,8 @@ class WatchStream:
         with self._changed:
             if self.is_ended or len(self._feeds) >= WATCHES_MAX:
                 return None
-            feed = Feed(self, next(self._ids), receive)
+            feed = Feed(self, next(self._ids), receive, self.confirmations + len(self._unconfirmed))
+            self._unconfirmed.add(feed.number)
             self._feeds[feed.number] = feed
             self._unsent[feed.number] = pb.WatchRequest(watch_id=feed.number, start=start)
             self._changed.notify()
@@ -71,6 +73,7 @@ class WatchStream:
         with self._changed:
             if self._feeds.pop(feed.number, None) is None:
                 return
+            self._unconfirmed.discard(feed.number)
             feed.ended.set(why)
             if not self._feeds:
                 self.end(STOPPED)
@@ -105,7 +108,8 @@ class WatchStream:
             if failure := decode(response.ended) if response.HasField("ended") else feed.receive(response):
                 self.remove(feed, failure)
             elif response.HasField("started"):
-                self.last_started = max(self.last_started, feed.number)
+                self._unconfirmed.discard(feed.number)
+                self.confirmations += 1
                 feed.started.set(True)
 
     def pull(self) -> bytes | None:

@@ -31,6 +31,11 @@ from .watch_search import Search, is_behind
 PAUSE_MIN = 0.02
 PAUSE_MAX = 1.0
 """Between two rounds to find a node that goes on."""
+PAUSE_PER_SEARCH = 0.0005
+"""Extends the pause of a resuming watch, so that thousands of searches leave the background loop time for leases."""
+ALLOWANCE_PER_START = 0.02
+ALLOWANCE_MAX = 10.0
+"""Extends an attempt for each start ahead of it, so that thousands that resume together do not time each other out."""
 
 
 def start_of(
@@ -74,7 +79,7 @@ class Watching:
     async def begin(scope: Scope, start: pb.StartWatch, after: bytes | None, deadline: Deadline) -> Watching:
         if after is not None and start.after_timestamp:
             raise arguments.invalid("after_version", "cannot be combined with after")
-        buffer = WatchBuffer(start, Positions() if after is None else Positions.stored(after))
+        buffer = WatchBuffer(start, Positions() if after is None else Positions.stored(after), scope.core.watch_memory)
         watching = Watching(scope, buffer, deadline)
         try:
             await scope.wait(inf, watching._started, watching._job.ended)
@@ -112,9 +117,19 @@ class _Follower:
 
     async def follow(self, started: Cell[bool], deadline: Deadline) -> None:
         """Ends only by an error, or by being cancelled."""
+        try:
+            await self._follow(started, deadline)
+        finally:
+            self._buffer.leave_account()
+
+    async def _follow(self, started: Cell[bool], deadline: Deadline) -> None:
         scope = self._scope
         while True:
-            link, feed = await self._open(deadline)
+            scope.core.watch_searches += 1
+            try:
+                link, feed = await self._open(deadline)
+            finally:
+                scope.core.watch_searches -= 1
             started.set(True)
             deadline = Deadline(inf, inf)
             try:
@@ -170,7 +185,8 @@ class _Follower:
                     raise late if search.evidence is None else search.evidence.error()
             if (end := search.after_round(answers, untrusted, monotonic())) is not None:
                 raise end.error()
-            await scope.pause(min(pause, deadline.remaining()))
+            least = core.watch_searches * PAUSE_PER_SEARCH if deadline.at == inf else 0
+            await scope.pause(min(max(pause, least), deadline.remaining()))
             pause = min(pause * 2, PAUSE_MAX)
 
     async def _ask(self, address: str, timeout: float, deadline: Deadline) -> tuple[Link, Feed] | Failure:
@@ -183,12 +199,14 @@ class _Follower:
         start.header.keyspace = scope.wire_name
         feed = link.watch(start, self._receive)
         try:
-            ahead = feed.starts_ahead()
-            await scope.wait(until, feed.started, feed.ended)
-            # Thousands of watches resume together. The attempt goes on while the node confirms those before it.
-            while not (feed.started.value or feed.ended.value) and feed.starts_ahead() < ahead:
-                ahead, until = feed.starts_ahead(), min(monotonic() + timeout, deadline.at)
+            while True:
+                ahead = feed.starts_ahead()
+                until = min(until + min(ahead * ALLOWANCE_PER_START, ALLOWANCE_MAX), deadline.at)
                 await scope.wait(until, feed.started, feed.ended)
+                # The attempt goes on only while the node confirms the starts ahead of it.
+                if feed.started.value or feed.ended.value or feed.starts_ahead() == ahead:
+                    break
+                until = monotonic() + timeout
         except BaseException:
             feed.close()
             raise

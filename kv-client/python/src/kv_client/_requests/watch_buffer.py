@@ -15,13 +15,11 @@ from .._generated import messages as pb
 from .._keys import KeyRange
 from .._positions import Positions
 from .._waiting import Cell
+from .._watch_memory import WatchMemory
 from ..data import Event
 
-BUFFER_BYTES_MAX = 1 << 20
-"""A watch with this many unread bytes is cancelled. It resumes when the caller has taken them all."""
-EVENT_BYTES = 256
-"""What an event counts for, besides its key and values."""
 FULL = silent(Silence.LOST, "the watch's buffer is full")
+"""Takes a watch off its stream. It resumes when its buffer is half empty."""
 
 type _Progress = dict[KeyRange, int]
 """Positions in the order in which they were reached."""
@@ -37,7 +35,7 @@ class _Commit(NamedTuple):
 class WatchBuffer:
     """One stream at a time writes, and any threads or tasks read."""
 
-    def __init__(self, start: pb.StartWatch, after: Positions) -> None:
+    def __init__(self, start: pb.StartWatch, after: Positions, memory: WatchMemory) -> None:
         self.consumed = Positions()
         """The position after the commits that the caller has taken."""
         self.changed: Cell[bool] = Cell()
@@ -52,7 +50,9 @@ class WatchBuffer:
         self._begun: list[pb.KeyChange] = []
         """The changes of a commit whose rest is still to come."""
         self._commits: deque[_Commit] = deque()
+        self._memory = memory
         self._size = 0
+        self._events = 0
         self._progress: _Progress = {}
         """Since the last commit."""
         self._lock = threading.Lock()
@@ -82,7 +82,7 @@ class WatchBuffer:
                 self._append([_event(change) for change in commit])
             self._reach(keys, changes.position.place)
             changed, self.changed = self.changed, Cell()
-            if is_full := self._size >= BUFFER_BYTES_MAX:
+            if is_full := self._memory.fill(self._size, self._events) >= 1:
                 self.has_room = Cell()
         changed.set(True)
         return FULL if is_full else None
@@ -92,14 +92,25 @@ class WatchBuffer:
         with self._lock:
             if self._commits:
                 events, size, progress = self._commits.popleft()
-                self._size -= size
+                self._count(-size, -len(events))
             else:
                 events, progress, self._progress = None, self._progress, {}
             for keys, place in progress.items():
                 self.consumed.reach(keys, place)
-            if not self._commits:
+            if self._memory.fill(self._size, self._events) <= 0.5:
                 self.has_room.set(True)
         return events
+
+    def leave_account(self) -> None:
+        """Once the watch has ended, its remaining commits no longer shrink the buffers of other watches."""
+        with self._lock:
+            self._memory.add(-self._size, -self._events)
+            self._memory = WatchMemory()
+
+    def _count(self, size: int, events: int) -> None:
+        self._size += size
+        self._events += events
+        self._memory.add(size, events)
 
     def _confirm(self, response: pb.WatchResponse) -> Failure | None:
         if not response.HasField("started"):
@@ -121,7 +132,7 @@ class WatchBuffer:
     def _append(self, events: list[Event]) -> None:
         size = sum(map(_size, events))
         self._commits.append(_Commit(events, size, self._progress))
-        self._size += size
+        self._count(size, len(events))
         self._progress = {}
 
 
@@ -131,4 +142,4 @@ def _event(change: pb.KeyChange) -> Event:
 
 
 def _size(event: Event) -> int:
-    return EVENT_BYTES + len(event.key) + len(event.value or b"") + (len(event.previous.value) if event.previous else 0)
+    return len(event.key) + len(event.value or b"") + (len(event.previous.value) if event.previous else 0)
