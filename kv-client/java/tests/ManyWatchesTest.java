@@ -24,8 +24,8 @@ final class ManyWatchesTest extends LocalNode {
                         .map(CompletableFuture::join)
                         .toList();
         List<Long> versions = new ArrayList<>();
-        for (int write = 0; write < 24; write++) {
-            versions.add(kv.put("large", Bytes.of(new byte[Unread.BYTES_MAX / 4])));
+        for (int write = 0; write < 16; write++) {
+            versions.add(kv.put("large", Bytes.of(new byte[Unread.BYTES_MAX / 8])));
         }
         for (int user = WATCHES - 1; user >= 0; user -= 101) {
             long version = kv.put("user/" + user, "");

@@ -129,6 +129,22 @@ final class WatchesTest {
     }
 
     @Test
+    void closedAndFailedWatchesReturnTheirMemory() throws InterruptedException {
+        WatchMemory memory = kv.requests.scope().core.watchMemory;
+        Started failed = startAnother();
+        emit(first, 3, "a2", "b3");
+        emit(failed.asked, 2, "x2");
+        end(failed.asked, "POSITION_COLLECTED");
+        assertEquals(List.of("x2"), keys(failed.watcher.next()));
+        assertInstanceOf(KvException.PositionCollected.class, Fake.failure(failed.watcher.next()));
+        assertEquals(List.of("a2"), keys(watcher.next()));
+        assertNotEquals(0, memory.bytes());
+        watcher.close();
+        Fake.await(() -> memory.bytes() == 0);
+        assertEquals(List.of(at(2)), watcher.position().parts);
+    }
+
+    @Test
     void aFullWatchIsStoppedAndResumesWhenItHasBeenRead() throws InterruptedException {
         Started other = startAnother();
         var large = Kv.KeyValue.newBuilder()

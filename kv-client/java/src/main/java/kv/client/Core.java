@@ -35,6 +35,7 @@ final class Core {
     final Jobs jobs;
     final Pool pool;
     final Budget budget = new Budget();
+    final WatchMemory watchMemory = new WatchMemory();
 
     /** Of writes over several shards. */
     final Session.Lane lane = new Session.Lane();

@@ -43,7 +43,7 @@ final class Watching implements WatchStream.Receiver {
         this.scope = scope;
         this.core = scope.core;
         this.watch = watch;
-        this.unread = new Unread(watch.after);
+        this.unread = new Unread(watch.after, core.watchMemory);
     }
 
     /** Done once all that is written from then on will be told. */
@@ -100,6 +100,7 @@ final class Watching implements WatchStream.Receiver {
     @Override
     public void ended(Miss why) {
         subscription = null;
+        unread.stopped();
         // Whoever refuses the token refuses it again at the start, unless a login helps.
         if (why instanceof Refusal refusal && isFinal(refusal) && !refusal.is("UNAUTHENTICATED")) {
             failure = refusal.told(Outcome.NOT_APPLIED);
@@ -111,6 +112,7 @@ final class Watching implements WatchStream.Receiver {
         if (subscription != null) {
             subscription.close();
             subscription = null;
+            unread.stopped();
         }
     }
 
@@ -136,6 +138,7 @@ final class Watching implements WatchStream.Receiver {
     void close() {
         isClosed = true;
         unsubscribe();
+        unread.close();
         if (search != null) {
             search.stop(KvException.cancelled());
         }
