@@ -90,7 +90,8 @@ func AfterVersion(version Version) WatchOption {
 // keys. It fails with [ErrClusterMismatch] if another cluster has replaced the client's, or with [ErrUnreachable] if
 // that cluster has another CA.
 //
-// An unread watcher delays no other. Once it has buffered 1 MiB, it is suspended until those changes are read.
+// An unread watcher delays no other. Once it has buffered 4 MiB, it is suspended until those changes are read. The
+// limit is 32 KiB while all watchers of the client hold 64 MiB.
 //
 // It is safe for concurrent use; each commit goes to one caller.
 type Watcher struct {

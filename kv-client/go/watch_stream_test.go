@@ -6,18 +6,15 @@ import (
 	"context"
 	"fmt"
 	"runtime"
-	"slices"
 	"strconv"
 	"sync/atomic"
 	"testing"
 
 	"example.com/kv"
+	"example.com/kv/internal/pb"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
 )
-
-// bufferFilling is a number of changes that fills a watcher's buffer.
-const bufferFilling = 5000
 
 func TestAWatchEndsWithoutTheOthersOfItsStream(t *testing.T) {
 	n := startNode(t, "ours")
@@ -41,14 +38,15 @@ func TestAnUnreadWatchIsSuspendedAfterAWholeCommitAndResumesWhenItIsRead(t *test
 	client := connect(t, endpoints(n))
 	unread, unreadAtNode := must(client.Watch(t.Context(), kv.All())), await(t, n.watches)
 	read, readAtNode := must(client.Watch(t.Context(), kv.All())), await(t, n.watches)
-	unreadAtNode.changes(true, slices.Repeat([]uint64{5}, bufferFilling)...)
+	large := &pb.KeyChange{Entry: &pb.KeyValue{Value: make([]byte, 4<<20), CommitTimestamp: 5}, Place: 5}
+	unreadAtNode.tell <- &pb.WatchResponse{Response: &pb.WatchResponse_Changes{Changes: &pb.WatchChanges{Changes: []*pb.KeyChange{large}, GoesOn: true}}}
 	unreadAtNode.changes(false, 5)
 	unreadAtNode.changes(false, 6)
 	await(t, unreadAtNode.stopped)
 	readAtNode.changes(false, 7)
 	equal(t, await(t, next(t, read)), "1 at 7")
 
-	equal(t, await(t, next(t, unread)), fmt.Sprint(bufferFilling+1, " at 5"))
+	equal(t, await(t, next(t, unread)), "2 at 5")
 	equal(t, len(n.watches), 0)
 	following := next(t, unread)
 	resumed := await(t, n.watches)
@@ -87,7 +85,7 @@ func TestWatchesBeyondTheLimitOfAStreamGetAnother(t *testing.T) {
 }
 
 func TestOneClientHolds10000WatchesOfWhichSomeAreUnread(t *testing.T) {
-	const watches, largeValues = 10_000, 12
+	const watches, largeValues = 10_000, 20
 	client, ctx := startRealNode(t), t.Context()
 	before := runtime.NumGoroutine()
 	flooded := must(client.Watch(ctx, kv.Key("flood")))

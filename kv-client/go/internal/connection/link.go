@@ -72,11 +72,11 @@ type ending struct {
 }
 
 // open connects; the node has answered once it returns.
-func open(ctx context.Context, address string, options *Options, timeout time.Duration) (*Link, error) {
+func open(ctx context.Context, address string, options *Options, watchBytes *atomic.Int64, timeout time.Duration) (*Link, error) {
 	if options.Exposes(address) {
 		return nil, errors.New("credentials cannot be sent in plaintext: connect over TLS")
 	}
-	l := &Link{address: address, options: options}
+	l := &Link{address: address, options: options, watches: watchStreams{clientBytes: watchBytes}}
 	if source := l.tokenSource(); source != nil {
 		l.token = source.current()
 	}

@@ -10,6 +10,7 @@ import (
 	"crypto/tls"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"example.com/kv/internal/circuit"
@@ -50,6 +51,8 @@ type Pool struct {
 	ctx     context.Context
 	stop    context.CancelFunc
 	tasks   sync.WaitGroup
+	// watchBytes is the memory of all unread changes.
+	watchBytes atomic.Int64
 
 	mu    sync.RWMutex
 	nodes map[string]*Node
@@ -307,7 +310,7 @@ func (n *Node) connect() bool {
 	attempt := &connecting{since: time.Now(), done: make(chan struct{})}
 	timeout := max(n.grownTimeout, n.pool.options.ConnectTimeout)
 	begun := n.pool.Go(func(ctx context.Context) {
-		link, err := open(ctx, n.Address, &n.pool.options, timeout)
+		link, err := open(ctx, n.Address, &n.pool.options, &n.pool.watchBytes, timeout)
 		n.mu.Lock()
 		n.refuses = err != nil && time.Since(attempt.since) < min(refusal, n.pool.options.ConnectTimeout)
 		if err == nil {

@@ -8,44 +8,57 @@ package connection
 import (
 	"bytes"
 	"slices"
+	"sync/atomic"
 
 	"example.com/kv/internal/pb"
+	"google.golang.org/protobuf/proto"
 )
 
 const (
-	// watchBufferBytes is the size of unread changes at which a watch is suspended.
-	watchBufferBytes = 1 << 20
-	// overheadBytes approximates the memory of a message or a change, beside its keys and values.
+	// watchEncodedBytesMax is the encoded size of unread changes at which a watch is suspended. It excludes their
+	// overhead: a suspended watch needs history to resume, so a burst of small commits must fit.
+	watchEncodedBytesMax = 4 << 20
+	// While the buffers of a client take clientWatchBytesMax of memory together, each is full at watchBytesMin.
+	clientWatchBytesMax = 64 << 20
+	watchBytesMin       = 32 << 10
+	// overheadBytes approximates the memory of a decoded message or change, beside its encoded size.
 	overheadBytes = 256
 )
 
 type watchBuffer struct {
-	messages []bufferedMessage
-	bytes    int
+	// clientBytes is the memory of all buffers of the client.
+	clientBytes *atomic.Int64
+	messages    []bufferedMessage
+	size        bufferSize
 	// inCommit is set while the last message added awaits its continuation.
 	inCommit bool
 }
 
+type bufferSize struct {
+	encodedBytes, memoryBytes int
+}
+
 type bufferedMessage struct {
 	*pb.WatchChanges
-	bytes int
+	size bufferSize
 	// isProgress is set if the message only advances a position.
 	isProgress bool
 }
 
 // add appends a message, and reports whether the buffer is now full.
 func (b *watchBuffer) add(changes *pb.WatchChanges) (isFull bool) {
-	message := bufferedMessage{WatchChanges: changes}
-	message.isProgress = len(changes.GetChanges()) == 0 && !b.inCommit && !changes.GetGoesOn()
-	if message.isProgress {
+	if len(changes.GetChanges()) == 0 && !b.inCommit && !changes.GetGoesOn() {
 		b.dropProgressOf(changes.GetPosition())
-	} else {
-		message.bytes = sizeOf(changes)
+		b.messages = append(b.messages, bufferedMessage{WatchChanges: changes, isProgress: true})
+		return false
 	}
-	b.messages = append(b.messages, message)
-	b.bytes += message.bytes
+	size := sizeOf(changes)
+	b.messages = append(b.messages, bufferedMessage{WatchChanges: changes, size: size})
+	b.size.encodedBytes += size.encodedBytes
+	b.size.memoryBytes += size.memoryBytes
+	exceedsShare := b.clientBytes.Add(int64(size.memoryBytes)) >= clientWatchBytesMax && b.size.memoryBytes >= watchBytesMin
 	b.inCommit = changes.GetGoesOn()
-	return b.bytes >= watchBufferBytes && !b.inCommit
+	return !b.inCommit && (b.size.encodedBytes >= watchEncodedBytesMax || exceedsShare)
 }
 
 // dropProgressOf removes the unread progress notification that a newer one for the same range replaces.
@@ -69,15 +82,23 @@ func (b *watchBuffer) take() *pb.WatchChanges {
 	oldest := b.messages[0]
 	b.messages[0] = bufferedMessage{}
 	b.messages = b.messages[1:]
-	b.bytes -= oldest.bytes
+	b.release(oldest.size)
 	return oldest.WatchChanges
 }
 
-func sizeOf(changes *pb.WatchChanges) int {
-	size := overheadBytes
-	for _, change := range changes.GetChanges() {
-		entry := change.GetEntry()
-		size += overheadBytes + len(entry.GetKey()) + len(entry.GetValue()) + len(change.GetPrevious().GetValue())
-	}
-	return size
+// clear discards all messages.
+func (b *watchBuffer) clear() {
+	b.messages = nil
+	b.release(b.size)
+}
+
+func (b *watchBuffer) release(size bufferSize) {
+	b.size.encodedBytes -= size.encodedBytes
+	b.size.memoryBytes -= size.memoryBytes
+	b.clientBytes.Add(-int64(size.memoryBytes))
+}
+
+func sizeOf(changes *pb.WatchChanges) bufferSize {
+	encoded := proto.Size(changes)
+	return bufferSize{encoded, encoded + overheadBytes*(1+len(changes.GetChanges()))}
 }

@@ -11,6 +11,7 @@ import (
 	"container/list"
 	"context"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"example.com/kv/internal/fault"
@@ -32,6 +33,8 @@ type watchStreams struct {
 	mu sync.Mutex
 	// current takes new watches, unless it is nil or full.
 	current *watchStream
+	// clientBytes is the memory of the watch buffers of all links.
+	clientBytes *atomic.Int64
 }
 
 type watchStream struct {
@@ -102,7 +105,7 @@ func (l *Link) addWatch(start *pb.StartWatch) *Watch {
 		l.watches.current = s
 	}
 	s.lastID++
-	w := &Watch{stream: s, id: s.lastID, updated: make(chan struct{}, 1)}
+	w := &Watch{stream: s, id: s.lastID, buffer: watchBuffer{clientBytes: l.watches.clientBytes}, updated: make(chan struct{}, 1)}
 	w.start = s.enqueue(&pb.WatchRequest{WatchId: w.id, Request: &pb.WatchRequest_Start{Start: start}})
 	s.watches[w.id] = w
 	return w
@@ -143,7 +146,7 @@ func (w *Watch) stop() *fault.Fault {
 	if w.ended == nil {
 		w.stream.stopAtNode(w, errStopped)
 	}
-	w.buffer = watchBuffer{}
+	w.buffer.clear()
 	return w.ended
 }
 
