@@ -56,7 +56,7 @@ type Consumer struct {
 	attempts   attempts
 }
 
-// membership lasts until its claim expires, the group is replaced, or the member leaves.
+// membership lasts until the group is deleted or replaced, or the member leaves.
 type membership struct {
 	*Consumer
 	// active ends with the membership.
@@ -201,7 +201,8 @@ func (m *Consumer) rejoin() *Lock {
 	return nil
 }
 
-// serve updates the assignment until the membership ends, and then releases all its locks.
+// serve updates the assignment, and replaces the member's claim if it expires. When the membership ends, serve releases
+// all its locks.
 func (m *Consumer) serve(claim *Lock) {
 	current := &membership{Consumer: m, assigned: map[int]context.CancelFunc{}}
 	current.active, current.end = context.WithCancel(m.life)
@@ -213,8 +214,12 @@ func (m *Consumer) serve(claim *Lock) {
 		})
 		if err != nil {
 			m.backOff(current.active, err)
+		} else if err := current.verifyGroup(current.active); err != nil {
+			m.backOff(current.active, err)
+		} else if replacement, err := m.join(current.active); err != nil {
+			m.backOff(current.active, err)
 		} else {
-			current.end()
+			claim = replacement
 		}
 	}
 	// If the release fails, the claim expires.

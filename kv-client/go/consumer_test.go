@@ -133,6 +133,21 @@ func TestConsumerGroups(t *testing.T) {
 		receive(t, first, "c1")
 	})
 
+	t.Run("a member that rejoins keeps a partition while its delivery is held", func(t *testing.T) {
+		member := join("f")
+		put("f1")
+		held := receive(t, member, "f1")
+		members := kv.Prefix("consumer:{f}:members:")
+		must(client.Batch(ctx, kv.Delete(must(client.ScanPage(ctx, members, "")).Entries[0].Key)))
+		eventually(t, func() bool { return must(client.Count(ctx, members)) == 1 })
+		select {
+		case <-held.Lost():
+			t.Fatal("the partition was released")
+		default:
+		}
+		succeeds(t, held.Acknowledge(ctx))
+	})
+
 	t.Run("a damaged position is reported until the group is reset", func(t *testing.T) {
 		succeeds(t, join("d").Leave(ctx))
 		must(client.Put(ctx, "consumer:{d}:part:0", []byte("damaged")))
