@@ -88,8 +88,8 @@ func (s *scan) checkProtectable() error {
 	return nil
 }
 
-// readProtected reads pages up to the limit. It also returns the number of reads, each of which was atomic.
-func (s *scan) readProtected(ctx context.Context) (found []*pb.KeyValue, reads int, err error) {
+// readProtected reads pages up to the limit. It also returns their number, because only one page is read atomically.
+func (s *scan) readProtected(ctx context.Context) (found []*pb.KeyValue, pages int, err error) {
 	// The first page may replace the layout with that of a recreated keyspace.
 	for err = s.checkProtectable(); err == nil && !s.done && len(found) < s.limit; err = s.checkProtectable() {
 		page, err := s.page(ctx)
@@ -99,12 +99,9 @@ func (s *scan) readProtected(ctx context.Context) (found []*pb.KeyValue, reads i
 		if found = append(found, page...); min(len(found), s.limit) > scannedMax {
 			return nil, 0, invalid("limit", "a transaction reads at most %d keys of a range; use a snapshot to read more", scannedMax)
 		}
-		if reads++; s.reverse {
-			// The node may have read several shards for this page.
-			reads++
-		}
+		pages++
 	}
-	return found, reads, err
+	return found, pages, err
 }
 
 // deletedWithin counts the buffered deletions in a range. It fails if the transaction has added to a key of the range.
