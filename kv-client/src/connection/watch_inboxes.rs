@@ -22,10 +22,11 @@ use tonic::Code;
 
 use super::error::CallFailure;
 
-/// The size at which the buffer of a watch is full.
-const BUFFER_BYTES_MAX: usize = 2 << 20;
+/// The encoded size at which the buffer of a watch is full. Without retention, a reader that is further behind may lose
+/// its position, so this must not be less than the flow-control window of a stream.
+const BUFFER_BYTES_MAX: usize = 4 << 20;
 
-/// Once all buffers of a stream hold this much, each is full at [`BUFFER_BYTES_MIN`].
+/// Once all buffers of a stream take this much memory, each is full at [`BUFFER_BYTES_MIN`].
 const STREAM_BYTES_MAX: usize = 64 << 20;
 const BUFFER_BYTES_MIN: usize = 32 << 10;
 
@@ -42,7 +43,7 @@ pub(super) struct Inboxes {
     last_id: u64,
     /// The number of watches that have not ended.
     active: usize,
-    /// The size of all buffers.
+    /// The memory of all buffers.
     bytes: usize,
     /// The unsent requests. The order of ids sends a stop before the start of any later watch.
     requests: BTreeMap<u64, Request>,
@@ -57,8 +58,10 @@ pub(super) struct Inboxes {
 
 #[derive(Default)]
 struct Inbox {
-    /// Each response with its size.
+    /// Each response with its encoded size.
     responses: VecDeque<(Response, usize)>,
+    encoded_bytes: usize,
+    /// The memory of the responses, which for small changes is several times their encoded size.
     bytes: usize,
     /// The changes of a partly received commit.
     begun: Vec<pb::KeyChange>,
@@ -139,9 +142,9 @@ impl Inboxes {
     /// Takes the next response of a watch.
     pub(super) fn poll_response(&mut self, id: u64, waker: &Waker) -> Poll<Received> {
         let Some(inbox) = self.inboxes.get_mut(&id) else { return Poll::Ready(Ok(None)) };
-        if let Some((response, bytes)) = inbox.responses.pop_front() {
-            inbox.bytes -= bytes;
-            self.bytes -= bytes;
+        let before = inbox.bytes;
+        if let Some(response) = inbox.take(0) {
+            self.bytes -= before - inbox.bytes;
             wake(&mut self.receiver);
             return Poll::Ready(Ok(Some(response)));
         }
@@ -155,7 +158,7 @@ impl Inboxes {
     /// Returns whether the buffer of an active watch is full.
     pub(super) fn is_full(&self, id: u64) -> bool {
         let limit = if self.bytes < STREAM_BYTES_MAX { BUFFER_BYTES_MAX } else { BUFFER_BYTES_MIN };
-        self.inboxes.get(&id).is_some_and(|inbox| inbox.end.is_none() && inbox.bytes >= limit)
+        self.inboxes.get(&id).is_some_and(|inbox| inbox.end.is_none() && inbox.encoded_bytes >= limit)
     }
 
     /// Pending while a full watch is alone on the stream. It then delays no other, and flow control costs less than
@@ -195,7 +198,6 @@ impl Inboxes {
 
 impl Inbox {
     fn push(&mut self, mut response: Response) {
-        let mut bytes = size_of::<(Response, usize)>();
         if let Response::Changes(message) = &mut response {
             if message.goes_on || !self.begun.is_empty() {
                 self.begun.append(&mut message.changes);
@@ -207,11 +209,19 @@ impl Inbox {
             if message.changes.is_empty() {
                 self.forget_progress(message.position.as_ref());
             }
-            bytes += message.encoded_len() + message.changes.len() * size_of::<pb::KeyChange>();
         }
-        self.bytes += bytes;
-        self.responses.push_back((response, bytes));
+        let encoded_bytes = response.encoded_len();
+        self.encoded_bytes += encoded_bytes;
+        self.bytes += encoded_bytes + overhead_bytes(&response);
+        self.responses.push_back((response, encoded_bytes));
         wake(&mut self.reader);
+    }
+
+    fn take(&mut self, index: usize) -> Option<Response> {
+        let (response, encoded_bytes) = self.responses.remove(index)?;
+        self.encoded_bytes -= encoded_bytes;
+        self.bytes -= encoded_bytes + overhead_bytes(&response);
+        Some(response)
     }
 
     /// Removes the progress notification that `position` replaces, so that an idle watch never fills its buffer.
@@ -223,9 +233,15 @@ impl Inbox {
         });
         let replaced = notified.find(|(_, earlier)| earlier.start == position.start && earlier.end == position.end);
         if let Some((index, _)) = replaced {
-            self.bytes -= self.responses.remove(index).map_or(0, |(_, bytes)| bytes);
+            self.take(index);
         }
     }
+}
+
+/// Returns the memory that a buffered response takes besides its encoded size.
+fn overhead_bytes(response: &Response) -> usize {
+    let changes = if let Response::Changes(message) = response { message.changes.capacity() } else { 0 };
+    size_of::<(Response, usize)>() + changes * size_of::<pb::KeyChange>()
 }
 
 /// Moves a small message into an allocation of its own.
@@ -295,6 +311,15 @@ mod tests {
         assert_eq!(read(&mut stream, 2), (vec![vec![5]], Poll::Pending));
         stream.remove(1);
         assert_eq!((sent(&mut stream), stream.bytes), (vec![], 0));
+    }
+
+    #[test]
+    fn a_burst_of_small_commits_counts_with_its_encoded_size() {
+        const COMMITS: u64 = 20_000;
+        let mut stream = stream(2);
+        (0..COMMITS).for_each(|place| stream.deliver(change(1, place, 100, false)));
+        assert_eq!(sent(&mut stream), []);
+        assert_eq!((read(&mut stream, 1).0.len() as u64, stream.bytes), (COMMITS, 0));
     }
 
     #[test]

@@ -477,7 +477,7 @@ fn event(change: pb::KeyChange) -> Option<Event> {
 /// The changes of the watched keys, one commit at a time. If its node fails, the stream resumes at another node,
 /// however long that takes.
 ///
-/// A client's watches share one gRPC stream per node. An unread watch buffers about 2 MiB of changes, and delays no
+/// A client's watches share one gRPC stream per node. An unread watch buffers about 4 MiB of changes, and delays no
 /// other watch. When it is read again, it resumes at its position.
 ///
 /// The stream fails if its position was compacted meanwhile: see [`Error::is_position_collected`]. It fails with
