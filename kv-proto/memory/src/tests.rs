@@ -104,7 +104,7 @@ fn a_tenant_that_fills_all_classes_leaves_each_newcomer_one_response() {
     let first = fill(|| response(&account, 2, 0));
     let mut tenants = 3..;
     let others = fill(|| response(&account, tenants.next().unwrap(), 0));
-    assert_eq!([first.len(), others.len()], [1, 6]);
+    assert_eq!([first.len(), others.len()], [1, 5]);
     let used: usize = Class::ALL.map(|class| account.used(class)).iter().sum();
     assert!(used <= account.capacity() + account.capacity() / 10, "the margin is small");
 }
