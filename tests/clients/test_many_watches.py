@@ -114,14 +114,19 @@ class ManyWatches(unittest.TestCase):
 class BrokenStream(unittest.TestCase):
     """All watches of a stream resume at another node."""
 
-    @long_tier("restarts each node in turn")
+    @long_tier("restarts each node in turn, for each language")
     def test_many_watches_resume_after_any_node_is_killed(self) -> None:
+        for language in CHOSEN:
+            with self.subTest(language):
+                kv = connect(language, nodes())
+                try:
+                    self.kill_each_node(watch_inboxes(kv.within(ORDERED), WATCHES))
+                finally:
+                    kv.call("close")
+        await_recovery(nodes())
+
+    def kill_each_node(self, inboxes: dict[str, Handle]) -> None:
         writer = clients()[0].within(ORDERED)
-        watchers = [connect(language, nodes()) for language in CHOSEN]
-        inboxes: dict[str, Handle] = {}
-        for kv in watchers:
-            self.addCleanup(kv.call, "close")
-            inboxes |= watch_inboxes(kv.within(ORDERED), 1100)
         for node in nodes():
             node.kill()
             try:
@@ -131,4 +136,3 @@ class BrokenStream(unittest.TestCase):
             finally:
                 node.start()
                 node.await_probes()
-        await_recovery(nodes())
