@@ -5,6 +5,7 @@
 //! exact state. A damaged backup is refused before any write, with the name of the damaged file.
 
 mod shards;
+mod unknown_outcomes;
 
 use std::path::Path;
 use std::sync::Arc;
