@@ -1,11 +1,12 @@
-//! Creates the keyspace of a restore or of a standby, and waits until it is ready.
+//! Creates the keyspace of a restore or of a standby, waits until it is ready, and changes its settings.
 //!
 //! Not here: choosing its shards (`shards`).
 
 use std::time::Duration;
 
+use kv_client::latest::Latest;
 use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest, UpdateKeyspaceRequest};
-use kv_client::{Client, Keyspace, Outcome, Routes, ServiceError, latest};
+use kv_client::{Admin, Client, Keyspace, Outcome, Routes, ServiceError, latest};
 use kv_proto::pb::v1::KeyspaceIdentity;
 use tokio::time::{Instant, sleep};
 
@@ -14,8 +15,9 @@ use crate::etcd;
 use crate::manifest::Settings;
 use crate::shards::with_shards_at;
 
-/// How long a request to create a keyspace is repeated while its outcome is unknown.
-const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a change of a keyspace is repeated after its outcome was unknown.
+const REPEAT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long the shards of a new keyspace may take to elect leaders. A node creates its replicas one after another, and
 /// each needs several disk syncs.
@@ -96,10 +98,37 @@ async fn update_if_permitted(
 ) -> std::result::Result<(), kv_client::Error> {
     let is_denied =
         |error: &ServiceError| matches!(error.latest().error, latest::ServiceError::PermissionDenied { .. });
-    match client.admin().latest().copying().update_keyspace(request).await {
+    match update_settings(&client.admin().latest().copying(), request).await {
         // Restoring into an existing keyspace needs no permission to manage it.
         Err(error) if error.service().is_some_and(is_denied) => Ok(()),
-        updated => updated.map(drop),
+        updated => updated,
+    }
+}
+
+/// Makes an update that may be applied twice, so that a failover of the catalog does not fail a long restore.
+pub(crate) async fn update_settings(admin: &Admin<Latest>, request: UpdateKeyspaceRequest) -> kv_client::Result<()> {
+    let (updated, _) = repeat_after_unknown_outcome(|| admin.update_keyspace(request.clone())).await;
+    updated.map(drop)
+}
+
+/// Once an attempt's outcome is unknown, sends further ones until the cluster decides. Also returns whether an earlier
+/// attempt may have been applied.
+async fn repeat_after_unknown_outcome<T, F: Future<Output = kv_client::Result<T>>>(
+    send: impl Fn() -> F,
+) -> (kv_client::Result<T>, bool) {
+    let until = Instant::now() + REPEAT_TIMEOUT;
+    let mut may_be_applied = false;
+    loop {
+        let result = send().await;
+        let is_undecided = result.as_ref().is_err_and(|error| {
+            let is_transient = error.service().is_none_or(|error| error.retry_after().is_some());
+            error.outcome() == Outcome::Unknown || (may_be_applied && is_transient)
+        });
+        if !is_undecided || Instant::now() > until {
+            return (result, may_be_applied);
+        }
+        may_be_applied = true;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -110,22 +139,12 @@ pub(crate) async fn create_and_wait(client: &Client, request: &CreateKeyspaceReq
     if request.etcd {
         etcd::check_level(client, name).await?;
     }
-    let until = Instant::now() + CREATE_TIMEOUT;
-    let mut may_exist = false;
     // If a node fails before it responds, the next attempt shows whether it created the keyspace.
-    let created = loop {
-        let error = match admin.create_keyspace(request.clone()).await {
-            Ok(response) => break response.keyspace.map(|keyspace| keyspace.identity()),
-            Err(error) => error,
-        };
-        if may_exist && matches!(error.service(), Some(ServiceError::AlreadyExists { .. })) {
-            break None;
+    let created = match repeat_after_unknown_outcome(|| admin.create_keyspace(request.clone())).await {
+        (Err(error), true) if matches!(error.service(), Some(ServiceError::AlreadyExists { .. })) => None,
+        (created, _) => {
+            created.doing(|| format!("create keyspace {name}"))?.keyspace.map(|keyspace| keyspace.identity())
         }
-        may_exist = error.outcome() == Outcome::Unknown;
-        if !may_exist || Instant::now() > until {
-            return Err(error).doing(|| format!("create keyspace {name}"));
-        }
-        sleep(Duration::from_millis(100)).await;
     };
     let until = Instant::now() + READY_TIMEOUT;
     loop {
@@ -140,6 +159,6 @@ pub(crate) async fn create_and_wait(client: &Client, request: &CreateKeyspaceReq
             let why = format!("the shards of keyspace {name} are not ready after {READY_TIMEOUT:?}");
             return Err(BackupError::refused(why, "run kvctl doctor to find the cause"));
         }
-        sleep(Duration::from_millis(100)).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

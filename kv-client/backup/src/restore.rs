@@ -28,7 +28,7 @@ use crate::listing::{BackupSelector, baselines, chain, file, find};
 use crate::manifest::{KeyspaceBackup, Manifest};
 use crate::missing_keys::KeyCheck;
 pub use crate::new_keyspace::{create, create_copy, create_standby};
-use crate::new_keyspace::{create_and_wait, mark_redis_copy, turn_off_fast_failover};
+use crate::new_keyspace::{create_and_wait, mark_redis_copy, turn_off_fast_failover, update_settings};
 use crate::omissions;
 use crate::progress::Progress;
 use crate::replacement::{Replacements, Swap};
@@ -490,7 +490,7 @@ async fn write(client: &Client, job: &Job<'_>, seen: Option<KeyspaceIdentity>, p
         let mut request = source.last.settings.complete(source.to).bound_to(seen);
         // A backup without retention must not take the keyspace out of this cluster's archive.
         request.retention_seconds.take_if(|seconds| *seconds == 0);
-        let settled = client.admin().latest().copying().update_keyspace(request).await;
+        let settled = update_settings(&client.admin().latest().copying(), request).await;
         settled.doing(|| format!("restore the settings of keyspace {}", source.to))?;
     }
     Ok(written)
@@ -507,7 +507,7 @@ async fn note_origin(client: &Client, source: &Source<'_>, seen: Option<Keyspace
     };
     // A failure is ignored: restoring into an existing keyspace needs no permission to manage it, and positions that
     // name their cluster are refused in any case.
-    let _ = client.admin().latest().update_keyspace(request.bound_to(seen)).await;
+    let _ = update_settings(&client.admin().latest(), request.bound_to(seen)).await;
 }
 
 /// Returns the destination name of each keyspace to restore, by its name in the backup.
