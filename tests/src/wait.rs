@@ -2,11 +2,15 @@
 //!
 //! Not here: fixed sleeps, which tests must not use to wait for an event.
 
-use std::future::Future;
+use std::fmt::Debug;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::task::Poll;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-use tokio::time::{Instant, sleep, timeout_at};
+use anyhow::{Context as _, Result, ensure};
+use kv_tier::HANG_TIMEOUT;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// The pause between two attempts, which leaves the CPU to the nodes under test.
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
@@ -28,4 +32,16 @@ where
         sleep(POLL_INTERVAL).await;
     }
     Err(last).with_context(|| format!("waited {within:?} for: {description}"))
+}
+
+/// Runs `work` until `is_reached` holds, and leaves it suspended there. Fails if it ends first.
+pub async fn suspend_when(mut work: Pin<&mut impl Future<Output: Debug>>, is_reached: impl Fn() -> bool) -> Result<()> {
+    let suspended = poll_fn(|context| match work.as_mut().poll(context) {
+        Poll::Ready(ended) => Poll::Ready(Some(ended)),
+        Poll::Pending if is_reached() => Poll::Ready(None),
+        Poll::Pending => Poll::Pending,
+    });
+    let ended = timeout(HANG_TIMEOUT, suspended).await?;
+    ensure!(ended.is_none(), "the work has ended early: {ended:?}");
+    Ok(())
 }

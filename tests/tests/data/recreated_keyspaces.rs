@@ -164,13 +164,7 @@ async fn a_restore_fails_if_its_keyspace_is_recreated_meanwhile() -> Result<()> 
     let mut restoring = pin!(restore(&client, &target, manifest, &options, &progress));
 
     // The restore is suspended after it has written the key, while it restores the keyspace's settings.
-    let written = poll_fn(|context| match restoring.as_mut().poll(context) {
-        Poll::Ready(ended) => Poll::Ready(Some(ended)),
-        Poll::Pending if progress.has_written() && progress.entries() > 0 => Poll::Ready(None),
-        Poll::Pending => Poll::Pending,
-    });
-    let ended = timeout(HANG_TIMEOUT, written).await?;
-    ensure!(ended.is_none(), "the restore has ended early: {ended:?}");
+    wait::suspend_when(restoring.as_mut(), || progress.has_written() && progress.entries() > 0).await?;
     kvctl::recreate_keyspace(&cluster.endpoints(), "orders").await?;
 
     let error = restoring.await.err().context("the restore has succeeded without its key")?.to_string();

@@ -2,9 +2,7 @@
 //!
 //! Not here: continuing a restore that has failed (`resumed_restores`).
 
-use std::future::poll_fn;
 use std::pin::pin;
-use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -15,6 +13,7 @@ use kv_backup::target::Target;
 use kv_client::Client;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use tokio::time::timeout;
 
@@ -33,13 +32,7 @@ async fn a_restore_outlasts_a_node_that_hangs_while_it_restores_the_settings() -
     let options = restore::Options { renamed, ..restore::Options::default() };
     let progress = Progress::default();
     let mut restoring = pin!(restore(&client, &target, manifest, &options, &progress));
-    let written = poll_fn(|context| match restoring.as_mut().poll(context) {
-        Poll::Ready(ended) => Poll::Ready(Some(ended)),
-        Poll::Pending if progress.has_written() && progress.entries() > 0 => Poll::Ready(None),
-        Poll::Pending => Poll::Pending,
-    });
-    let ended = timeout(HANG_TIMEOUT, written).await?;
-    ensure!(ended.is_none(), "the restore has ended early: {ended:?}");
+    wait::suspend_when(restoring.as_mut(), || progress.has_written() && progress.entries() > 0).await?;
 
     cluster.node(1).pause()?;
     let ended = timeout(REQUEST_TIMEOUT + REQUEST_TIMEOUT / 8, restoring.as_mut()).await;
