@@ -2,7 +2,7 @@
 //!
 //! A lease belongs to the user that created it. A role with a key prefix can use leases, locks and consumers without
 //! further grants, and other roles can neither read nor change them. A grant on `lease:` ends no lease with keys that
-//! its user may not write. A restore brings back no lease or lock.
+//! its user may not write. A lease outlasts a lost grant, but a lock does not. A restore brings back no lease or lock.
 
 use std::time::Duration;
 
@@ -30,16 +30,15 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// An encrypted keyspace of several shards.
 const KEYSPACE: &str = "apps";
 
+fn read_write(prefix: &'static str) -> NamedGrant {
+    let verbs = vec![i32::from(Verb::Read), i32::from(Verb::Write)];
+    NamedGrant { verbs, keyspace: KEYSPACE.into(), prefix: prefix.into() }
+}
+
 /// Creates a role that reads and writes these prefixes, and a user of the same name.
 async fn application(cluster: &Cluster, name: &str, prefixes: &[&'static str]) -> Result<Keyspace> {
-    let verbs = vec![i32::from(Verb::Read), i32::from(Verb::Write)];
-    let grant = |prefix: &&'static str| NamedGrant {
-        verbs: verbs.clone(),
-        keyspace: KEYSPACE.into(),
-        prefix: (*prefix).into(),
-    };
-    let role =
-        SaveRoleRequest { name: name.into(), create: true, add: prefixes.iter().map(grant).collect(), remove: vec![] };
+    let add = prefixes.iter().copied().map(read_write).collect();
+    let role = SaveRoleRequest { name: name.into(), create: true, add, remove: vec![] };
     cluster.client().await?.admin().latest().save_role(role).await?;
     user(cluster, name).await
 }
@@ -226,6 +225,49 @@ async fn a_grant_on_lease_keys_cannot_revoke_a_lease_with_unwritable_keys() -> R
     ensure!(across_shards().delete(shared[1].key()).await?.applied() && web.renew_lease(shared[1]).await?.is_none());
 
     ensure!(billing.renew_lease(of_billing).await?.is_some() && everything.revoke_lease(of_billing).await?);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_grant_ends_locks_and_leaves_a_lease_only_the_keys_that_it_had() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().secure().nodes(1)).await?;
+    let request = CreateKeyspaceRequest { name: KEYSPACE.into(), shards: 2, replicas: 1, ..Default::default() };
+    cluster.admin().await?.create_keyspace(request).await?;
+    let client = cluster.client().await?;
+    let operator = client.keyspace(KEYSPACE);
+    let web = application(&cluster, "web", &["web/", "jobs/"]).await?;
+    let jobs = application(&cluster, "jobs", &["jobs/"]).await?;
+    let lease = web.lease(HOUR).grant().await?;
+    // The hash tag keeps these keys in one shard, which deletes all its keys of a lease together.
+    web.put("jobs/{a}/kept", "x").lease(lease).await?;
+    jobs.put("jobs/{a}/overwritten", "x").lease(lease).await?;
+    // The owner could never write this key.
+    operator.put("assignments/{a}", "x").lease(lease).await?;
+    let lock = web.lock("jobs/report").ttl(Duration::from_secs(2)).await?;
+
+    let role = SaveRoleRequest { name: "web".into(), create: false, add: vec![], remove: vec![read_write("jobs/")] };
+    client.admin().latest().save_role(role).await?;
+    wait::until("the node to know that the grant is gone", HANG_TIMEOUT, || async {
+        ensure!(is_denied(web.get("jobs/{a}/kept").await));
+        Ok(())
+    })
+    .await?;
+    ensure!(is_denied(web.put("jobs/new", "x").lease(lease).await));
+    ensure!(is_denied(jobs.put("jobs/new", "x").lease(lease).await));
+    let next = tokio::time::timeout(HANG_TIMEOUT, jobs.lock("jobs/report").ttl(HOUR).into_future()).await??;
+    ensure!(next.token() > lock.token());
+    next.release().await?;
+
+    ensure!(web.renew_lease(lease).await? == Some(HOUR));
+    ensure!(operator.batch_get(["jobs/{a}/kept", "assignments/{a}"]).await?.iter().all(Option::is_some));
+    jobs.put("jobs/{a}/overwritten", "y").await?;
+    ensure!(web.revoke_lease(lease).await?);
+    wait::until("the keys of the revoked lease to be deleted", HANG_TIMEOUT, || async {
+        ensure!(operator.batch_get(["jobs/{a}/kept", "assignments/{a}"]).await?.iter().all(Option::is_none));
+        Ok(())
+    })
+    .await?;
+    ensure!(jobs.get("jobs/{a}/overwritten").await?.is_some(), "an overwritten key ended with the lease");
     cluster.finish().await
 }
 
