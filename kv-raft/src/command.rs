@@ -235,7 +235,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Returns the key that the operation changes.
-    fn key(&self) -> Option<&'a [u8]> {
+    pub(crate) fn key(&self) -> Option<&'a [u8]> {
         match *self {
             Self::Put { key, .. }
             | Self::Delete { key }

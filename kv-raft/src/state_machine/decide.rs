@@ -269,8 +269,10 @@ pub(super) fn operate_as_of<'a, V: View>(
     operations: &[Operation<'a>],
 ) -> Result<(Vec<Edit<'a>>, u32), V::Error> {
     let asks = view.keeps_history() || operations.iter().any(Operation::reads);
+    let may_repeat_keys = || !operations.iter().filter_map(Operation::key).is_sorted_by(|key, next| key < next);
     let edits = Vec::with_capacity(operations.len() + 1);
-    let mut changes = EditBuilder { view, checked, commit, edits, touched: asks.then(BTreeMap::new) };
+    let touched = (asks && may_repeat_keys()).then(BTreeMap::new);
+    let mut changes = EditBuilder { view, checked, commit, edits, touched };
     let mut deleted = 0;
     for operation in operations {
         match *operation {
@@ -394,7 +396,7 @@ struct EditBuilder<'a, 'v, V> {
     checked: Timestamp,
     commit: Timestamp,
     edits: Vec<Edit<'a>>,
-    /// The state of each key that this command has changed. `None` if no operation reads.
+    /// The state of each key that this command has changed. `None` if no operation can read a key that another one wrote.
     touched: Option<BTreeMap<&'a [u8], Option<VersionHeader>>>,
 }
 

@@ -6,6 +6,7 @@
 //! Not here: client reads (`data_engine::read`).
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -52,6 +53,8 @@ pub(crate) struct Overlay<'a, 's> {
     is_recording: bool,
     /// Headers that were read ahead for the current command, in key order.
     preloaded: Vec<(&'a [u8], VersionHeader)>,
+    /// The index after the last preloaded header that was found. Commands usually ask for them in order.
+    next_preloaded: Cell<usize>,
     /// One key with its current version, until the next write.
     prefetched: Option<(Bytes, Option<Versioned>)>,
 }
@@ -79,6 +82,7 @@ impl<'a, 's> Overlay<'a, 's> {
             written: reads.then(Written::new),
             is_recording: true,
             preloaded: Vec::new(),
+            next_preloaded: Cell::new(0),
             prefetched: None,
         }
     }
@@ -112,6 +116,14 @@ impl<'a, 's> Overlay<'a, 's> {
     /// Saves the current command the lookups of these keys, which are in key order.
     pub(crate) fn preload(&mut self, headers: Vec<(&'a [u8], VersionHeader)>) {
         self.preloaded = headers;
+    }
+
+    fn preloaded(&self, key: &[u8]) -> Option<VersionHeader> {
+        let next = self.next_preloaded.get();
+        let is_next = self.preloaded.get(next).is_some_and(|(own, _)| *own == key);
+        let at = if is_next { next } else { self.preloaded.binary_search_by_key(&key, |(own, _)| own).ok()? };
+        self.next_preloaded.set(at + 1);
+        self.preloaded.get(at).map(|(_, stamp)| *stamp)
     }
 
     pub(crate) fn pins_mut(&mut self) -> &mut PinnedSnapshots {
@@ -323,8 +335,8 @@ impl View for Overlay<'_, '_> {
         if let Some(version) = self.prefetched(key) {
             return Ok(version.map(VersionHeader::of));
         }
-        if let Ok(at) = self.preloaded.binary_search_by_key(&key, |(key, _)| key) {
-            return Ok(self.preloaded.get(at).map(|(_, stamp)| *stamp));
+        if let Some(stamp) = self.preloaded(key) {
+            return Ok(Some(stamp));
         }
         if let Some(version) = self.earlier(key) {
             return Ok(version.map(|(header, _)| header.stamp));
