@@ -6,6 +6,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::process::Stdio;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::Poll;
 
 use anyhow::{Context as _, Result, ensure};
@@ -15,7 +16,7 @@ use kv_backup::listing;
 use kv_backup::progress::Progress;
 use kv_backup::restore::{self, restore};
 use kv_backup::target::Target;
-use kv_client::Keyspace;
+use kv_client::{Keyspace, Transaction};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{DeleteRangeRequest, ScanRequest, Session};
 use kv_tests::clients::{kvctl, raw};
@@ -79,6 +80,56 @@ async fn a_scan_with_stale_routes_reads_the_new_keyspace_unless_it_reads_a_snaps
     ensure!(ranged.scan().within(range).count().await? == 1);
     let error = snapshot.scan().page(None).await.err().context("the snapshot scan has succeeded")?;
     ensure!(error.to_string().contains("deleted and created again during the scan"), "{error}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_only_transaction_does_not_apply_its_snapshot_to_the_next_keyspace() -> Result<()> {
+    let cluster = single_node().await?;
+    let endpoints = &cluster.endpoints();
+    kvctl::expect(endpoints, &CREATE_ORDERS, 0).await?;
+    let orders = orders_with_cached_routes(&cluster).await?;
+    let other = &orders_with_cached_routes(&cluster).await?;
+    let runs = &AtomicU32::new(0);
+    let transaction = orders.transaction(move |run: Transaction| async move {
+        let first = run.get("a").await?;
+        // The first run conflicts, so the second reads a snapshot.
+        let earlier_runs = runs.fetch_add(1, Ordering::Relaxed);
+        if earlier_runs == 1 {
+            kvctl::recreate_keyspace(endpoints, "orders").await?;
+        }
+        if earlier_runs < 2 {
+            other.batch().put("a", "v").put("b", "v").await?;
+        }
+        anyhow::Ok([first, run.get("b").await?])
+    });
+    match transaction.timeout(HANG_TIMEOUT).versioned().await {
+        // If the snapshot has timed out on a busy machine, a third run has read the new keyspace.
+        Ok((entries, _)) => ensure!(entries.iter().all(Option::is_some), "{entries:?}"),
+        Err(error) => ensure!(error.to_string().contains("deleted and created again"), "{error}"),
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_receives_nothing_from_the_next_group_of_its_name() -> Result<()> {
+    let cluster = single_node().await?;
+    kvctl::expect(&cluster.endpoints(), &CREATE_ORDERS, 0).await?;
+    let stale = cluster.client().await?.keyspace("orders").consumer("mails").prefix("old/").await?;
+    kvctl::recreate_keyspace(&cluster.endpoints(), "orders").await?;
+    let orders = cluster.client().await?.keyspace("orders");
+    orders.consumer("mails").prefix("new/").await?.leave().await;
+    orders.put("old/1", "v").await?;
+    let refusal = async {
+        loop {
+            let error = stale.next().await.err().context("the stale member has received a delivery")?;
+            if error.to_string().contains("created again with another prefix") {
+                return anyhow::Ok(());
+            }
+        }
+    };
+    timeout(HANG_TIMEOUT, refusal).await.context("the stale member was not refused")??;
+    stale.leave().await;
     cluster.finish().await
 }
 

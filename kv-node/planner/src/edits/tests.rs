@@ -1,3 +1,4 @@
+mod identities;
 mod lost_nodes;
 mod references;
 mod retention;
