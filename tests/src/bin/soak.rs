@@ -17,6 +17,9 @@ enum Command {
         /// The length; fractions are allowed.
         #[arg(long)]
         hours: f64,
+        /// The number of nodes. On more than three, shards keep moving, splitting and merging after the upgrade.
+        #[arg(long, default_value_t = 3, value_parser = value_parser!(u8).range(3..=8))]
+        nodes: u8,
         /// The directory with the kv-node of the release that the cluster starts with.
         #[arg(long)]
         upgrade_from: PathBuf,
@@ -38,9 +41,9 @@ enum Command {
 #[tokio::main]
 async fn main() -> Result<()> {
     match Command::parse() {
-        Command::Run { hours, upgrade_from, rate, output } => {
+        Command::Run { hours, nodes, upgrade_from, rate, output } => {
             let length = Duration::try_from_secs_f64(hours * 3600.0)?;
-            soak::run(&Soak { length, upgrade_from, rate, output }).await
+            soak::run(&Soak { length, nodes: nodes.into(), upgrade_from, rate, output }).await
         }
         Command::Leaks { output } => leaks::run(&output).await,
     }

@@ -69,7 +69,7 @@ pub(super) struct Resource {
     amount: fn(&Sample) -> u64,
     /// Growth that is too small to distinguish from noise.
     noise: u64,
-    is_freed_by_restart: bool,
+    pub(super) is_freed_by_restart: bool,
 }
 
 pub(super) const RESOURCES: [Resource; 3] = [

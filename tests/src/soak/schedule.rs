@@ -1,7 +1,7 @@
 //! The steps of a soak and their times.
 //!
 //! A run consists of cycles of ten minutes, each with a kill. A short run has shorter cycles, so that it has every
-//! step.
+//! step. On spare nodes, [`changes`] fill the time between the steps.
 //!
 //! Invariants: node 1 is restarted only in the first and the last cycle, so that a leak has time to show; a merge
 //! undoes each split, so that the number of shards does not grow.
@@ -9,6 +9,9 @@
 //! Not here: carrying out a step (steps).
 
 use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{grpc, redis};
 
@@ -28,6 +31,8 @@ pub(super) enum Step {
     Split(&'static str),
     /// Merges the first two shards of this keyspace.
     Merge(&'static str),
+    /// Moves a replica of any shard, also of the catalog. The number chooses among all possible moves.
+    Move(usize),
     Backup,
 }
 
@@ -39,6 +44,7 @@ impl Step {
             Self::Kill { .. } => "kill",
             Self::Split(_) => "split",
             Self::Merge(_) => "merge",
+            Self::Move(_) => "replica move",
             Self::Backup => "backup",
         }
     }
@@ -67,6 +73,20 @@ pub(super) fn of_length(length: Duration) -> Vec<(Duration, Step)> {
     steps
 }
 
+/// The steps of a run whose shards keep moving. It leaves the splits and merges to [`changes`].
+pub(super) fn beside_changes(length: Duration) -> Vec<(Duration, Step)> {
+    of_length(length).into_iter().filter(|(_, step)| !matches!(step, Step::Split(_) | Step::Merge(_))).collect()
+}
+
+/// An endless series of changes to the shards. Moves follow each split, so the halves may part before they merge.
+pub(super) fn changes(seed: u64) -> impl Iterator<Item = Step> {
+    let mut random = StdRng::seed_from_u64(seed);
+    [grpc::KEYSPACE, redis::KEYSPACE].into_iter().cycle().flat_map(move |keyspace| {
+        let mut any_move = || Step::Move(random.random::<u32>() as usize);
+        [Step::Split(keyspace), any_move(), any_move(), Step::Merge(keyspace), any_move()]
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -80,6 +100,17 @@ mod tests {
         let kills = times(Duration::from_secs(7200), |step| step.name() == "kill");
         assert_eq!(kills.len(), 12);
         assert!(kills.windows(2).all(|pair| pair[1] - pair[0] == CYCLE_INTERVAL), "{kills:?}");
+    }
+
+    #[test]
+    fn while_shards_keep_moving_a_merge_undoes_each_split_before_the_next() {
+        let is_resize = |step: &Step| matches!(step, Step::Split(_) | Step::Merge(_));
+        let resizes: Vec<Step> = changes(1).filter(is_resize).take(8).collect();
+        let round = [grpc::KEYSPACE, redis::KEYSPACE].map(|keyspace| [Step::Split(keyspace), Step::Merge(keyspace)]);
+        assert_eq!(resizes, round.concat().repeat(2));
+        let steps = beside_changes(Duration::from_secs(1800));
+        assert!(!steps.iter().any(|(_, step)| is_resize(step)), "{steps:?}");
+        assert_eq!(steps.iter().filter(|(_, step)| step.name() == "kill").count(), 3);
     }
 
     #[test]
