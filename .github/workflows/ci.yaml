@@ -30,7 +30,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [cluster, storms, disks, pressure, failpoints, simulation, outside, servers, mutants, fuzz, coverage, leaks, soak]
+        part: [check, cluster, storms, disks, pressure, failpoints, simulation, outside, servers, mutants, fuzz, coverage, leaks, soak]
     uses: ./.github/workflows/script.yaml
     with:
       name: ${{ matrix.part }}

@@ -1,8 +1,9 @@
 # shellcheck shell=bash
 # Reads the last results of the long tier. Sourced by suites.sh.
 
+LONG_PARTS=(cluster storms disks pressure failpoints simulation outside servers mutants fuzz coverage leaks soak)
 # shellcheck disable=SC2034
-PROOF_PARTS=(cluster storms disks pressure failpoints simulation outside servers mutants fuzz coverage leaks soak)
+PROOF_PARTS=(check "${LONG_PARTS[@]}")
 PENDING_RESULTS="$CARGO_TARGET_DIR/proof"
 
 # Whether `proof_results` can run. It needs no packages.

@@ -42,8 +42,8 @@ after_stage() {
 # lists the stages that failed.
 run_part() {
     local jobs="$2" stages=("${@:3}") TEST_SEED="${TEST_SEED:-}" resumption seed remaining known
-    local choice=(--stages "${stages[*]}" --only "${ONLY_STAGES:-}" ${RESTART:+--restart})
-    PART="$1" RECORDED=''
+    PART="$1" RECORDED='' PRODUCT="$(product_hash)"
+    local choice=(--stages "${stages[*]}" --only "${ONLY_STAGES:-}" --product "$PRODUCT" ${RESTART:+--restart})
     note "==== $PART"
     mkdir -p "$PENDING_RESULTS"
     exec 4>"$PENDING_RESULTS/$PART.lock"
@@ -51,7 +51,7 @@ run_part() {
     resumption="$(proof_results resume "$PART" "${choice[@]}")"
     seed="${resumption#*|}"
     read -ra remaining <<<"${resumption%|*}"
-    ((${#remaining[@]} == ${#stages[@]})) || note "running ${remaining[*]}; the other stages keep their results"
+    ((${#remaining[@]} == ${#stages[@]})) || note "running only ${remaining[*]}"
     # A fresh seed could avoid the failure.
     use_seed "${TEST_SEED:-${seed:-$((SRANDOM % 1000000000))}}"
     begin_run "$CARGO_TARGET_DIR/logs/proof/$PART/$(date +%F-%H%M%S)"

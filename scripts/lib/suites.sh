@@ -34,11 +34,19 @@ export RUST_LIB_BACKTRACE="${RUST_LIB_BACKTRACE:-0}"
 
 # Everything except documentation and the long tier's results, as pathspecs of git.
 CODE_FILES=(. ':!*.md' ':!docs' ':!tests/proof')
+# The code that only tests the product.
+WITHOUT_TESTS=(':!tests' ':!scripts/proof' ':!scripts/lib/check.sh' ':!scripts/results' ':!scripts/mutants' ':!scripts/sim')
 
-# A hash of the code as it is now, committed or not. Unlike a commit id, it survives a rebase and a commit of results.
+# code_hash [PATHSPEC...]: a hash of the code as it is now, committed or not. Unlike a commit id, it survives a rebase and a
+# commit of results.
+# shellcheck disable=SC2120
 code_hash() {
-    git ls-files -z --cached --others --exclude-standard -- "${CODE_FILES[@]}" | LC_ALL=C sort -zu |
+    git ls-files -z --cached --others --exclude-standard -- "${CODE_FILES[@]}" "$@" | LC_ALL=C sort -zu |
         { xargs -0 sha256sum 2>/dev/null || true; } | sha256sum | cut -c 1-16
+}
+
+product_hash() {
+    code_hash "${WITHOUT_TESTS[@]}"
 }
 
 tree_seed() {

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from markdown import replace_block
 from proof_page import page
-from proof_records import PARTS, Part, Plan, Record, Result
+from proof_records import CHECK, PARTS, Part, Plan, Record, Result
 from proof_store import Store, read_lines, read_parts
 from proof_summary import readme_summary
 
@@ -51,20 +51,25 @@ def status(store: Store, arguments: argparse.Namespace) -> None:
         details = [age(arguments.root, committed, commit, arguments.code_files)]
         if newer:
             details.append(f"newer commits with results: {len(newer)}")
+        if part.timed_stages:
+            details.append(f"minutes after the build: {part.minutes}")
         if failed := dict.fromkeys(failure.stage for failure in part.failures):
             details.append(f"failures that stand: {' '.join(failed)}")
         print(f"  {name:<12} {part.outcome:<10} on {part.records[-1].date} at {commit}; {'; '.join(details)}")
 
 
 def due(store: Store, arguments: argparse.Namespace) -> None:
-    print(*(name for name in PARTS if not store.read(name).passed_on(arguments.code)))
+    print(*(name for name in PARTS if name != CHECK and not store.read(name).passed_on(arguments.code)))
 
 
 def resume(store: Store, arguments: argparse.Namespace) -> None:
     store.close(arguments.part)
     part = store.read(arguments.part)
     resumes = part.resumes(restart=arguments.restart, only=arguments.only)
-    print(*part.remaining(arguments.stages, restart=arguments.restart, only=arguments.only), end="|")
+    stages = part.remaining(arguments.stages, restart=arguments.restart, only=arguments.only, product=arguments.product)
+    if resumes and part.outdated_stages(arguments.product):
+        print("The product's code has changed, so the earlier results of the check no longer count.", file=sys.stderr)
+    print(*stages, end="|")
     print(part.records[-1].seed if resumes and part.records else "")
 
 
@@ -85,7 +90,8 @@ def unchanged_mutants(root: Path, part: Part) -> set[str]:
 
 def begin(store: Store, arguments: argparse.Namespace) -> None:
     part = store.read(arguments.part)
-    conditions = {name: getattr(arguments, name) for name in ("commit", "committed", "code", "seed", "machine")}
+    names = ("commit", "committed", "code", "product", "seed", "machine")
+    conditions = {name: getattr(arguments, name) for name in names}
     attempt = Record(stage="", result=Result.PLANNED, date=date.today().isoformat(), **conditions)
     # The stage of the mutants takes hours, so it resumes at a mutant, unless --stage names it.
     keeps_catches = not arguments.only and part.resumes(restart=arguments.restart, only=[])
@@ -124,7 +130,7 @@ def parse_arguments() -> argparse.Namespace:
     commands = {}
     for run, description in [
         (status, "prints each part's result"),
-        (due, "prints the parts that have not passed on this code"),
+        (due, "prints the long parts that have not passed on this code"),
         (resume, "prints STAGES|SEED for the next attempt; the seed is empty unless it continues the last"),
         (begin, "opens an attempt, and lists the mutants that need not run again in LOGS/caught"),
         (end, "records a stage that has ended"),
@@ -140,6 +146,7 @@ def parse_arguments() -> argparse.Namespace:
         commands[run].add_argument("part", choices=PARTS)
     for run in (resume, begin):
         commands[run].add_argument("--restart", action="store_true")
+        commands[run].add_argument("--product", required=True, help="the hash of the code without the tests")
         commands[run].add_argument("--only", type=str.split, required=True)
         commands[run].add_argument("--stages", type=str.split, required=True)
     for name in ("commit", "committed", "code", "seed", "machine"):

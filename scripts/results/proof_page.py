@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from markdown import paragraph, significant, table
-from proof_records import PARTS, Outcome, Part, all_runs
+from proof_records import PARTS, Outcome, Part, all_runs, finished_check, long_parts
 from proof_runs import STORMS, Run, Runs
 from proof_summary import known_causes, summary, unexplained_stages, violations
 from proof_words import counted, listed, percent, seconds
@@ -29,8 +29,8 @@ are untested.
 **Not run:**
 
 - `tests/image/compose`.
-- The [rolling upgrade test](../testing/compatibility.md#upgrades-and-mixed-builds) from 0.1.1. Those from previews 2 to
-  4 restart local processes, without ssh or systemd.
+- A rolling upgrade through ssh or systemd. The [tests](../testing/compatibility.md#upgrades-and-mixed-builds) restart
+  local processes.
 - The [CI workflow](../internals/releasing.md#github-actions) on GitHub. It passes actionlint."""
 
 KIND_TITLES = {
@@ -46,10 +46,12 @@ KIND_TITLES = {
 
 def page(parts: Sequence[Part], stages: Mapping[str, Sequence[str]], all_mutants: Collection[str] = ()) -> str:
     """`stages` has the present stages of each part, and `all_mutants` the names of the present mutants."""
-    runs = all_runs(parts)
+    runs = all_runs(long_parts(parts))
+    soaks = (Runs(record.runs) for part in long_parts(parts) for record in part.latest.values())
     sections = {
         "Tests": tests(parts, stages),
         "Failures": failures(parts),
+        "Fault tests for a release": release_check(parts),
         "Checked operations": operations(runs),
         "Simulation": simulation(runs.of_kind("simulation")),
         "Pressure": [
@@ -57,7 +59,7 @@ def page(parts: Sequence[Part], stages: Mapping[str, Sequence[str]], all_mutants
             *bulk_loads(runs.of_kind("bulk-load")),
             *readers(runs.of_kind("readers")),
         ],
-        "Soak": soak(runs.of_kind("soak-protocol")) + resources(runs.of_kind("soak-resource")),
+        "Soak": soak([each for each in soaks if each.of_kind("soak-protocol")]),
         "Fuzzing": fuzzing(runs.of_kind("fuzz")),
         "Mutants": mutants(runs.of_kind("mutants"), all_mutants),
         "Coverage": coverage(runs.of_kind("coverage")),
@@ -116,7 +118,7 @@ def tests(parts: Sequence[Part], stages: Mapping[str, Sequence[str]]) -> list[st
         rows[part.name][1:] = [result(part), part.records[-1].date, oldest, left_out(part, stages.get(part.name, []))]
     text = (
         "A result stands for the commit that it ran on. After a fix only the affected stages are repeated, so one test "
-        "can span several commits. A failure stays here until its stage passes on changed code."
+        "can span several commits, except for `check`. A failure stays here until its stage passes on changed code."
     )
     if machines := sorted({record.machine for part in parts for record in part.latest.values() if record.machine}):
         text += f" The tests ran on {listed(f'`{machine}`' for machine in machines)}."
@@ -135,22 +137,40 @@ def failures(parts: Sequence[Part]) -> list[str]:
     return [text, table(["part", "cause", "state"], rows)] if rows else []
 
 
-def operations(runs: Runs) -> list[str]:
+def release_check(parts: Sequence[Part]) -> list[str]:
+    link = "[`scripts/proof check`](../testing/README.md#the-check)"
+    if (check := finished_check(parts)) is None:
+        return [paragraph(f"{link} has no complete result. It includes the rolling upgrade from the last release.")]
+    last = check.records[-1]
+    text = (
+        f"{link} took {counted(check.minutes, 'minute')} after its build, on `{last.machine}` with the seed "
+        f"{last.seed}. All stages ran on the product's code of commit {last.commit}."
+    )
+    text = " ".join([text, *map(soak_steps, check.runs.of_kind("soak")), "The later sections have the longer tests."])
+    stages = [
+        [f"`{stage}`", record.result, f"{record.seconds / 60:.1f}"] for stage, record in check.timed_stages.items()
+    ]
+    return [paragraph(text), *operations_table(check.runs), figures(["stage", "result", "minutes"], stages, labels=2)]
+
+
+def operations_table(runs: Runs) -> list[str]:
     rows = []
     for kind, each in runs.grouped("kind").items():
         if each.checked or each.total("read_back"):
             counts = [f"{count:,}" if count else "" for count in (each.faults, each.checked, each.total("read_back"))]
             minutes = each.total("seconds") / 60
             rows.append([KIND_TITLES.get(kind, kind), f"{len(each):,}", f"{minutes:.1f}", *counts])
-    if not rows:
-        return []
+    header = ["test", "runs", "minutes", "faults", "operations checked", "values read back"]
+    return [figures(header, sorted(rows))] if rows else []
+
+
+def operations(runs: Runs) -> list[str]:
     text = (
         "An operation counts if it was answered and a checker judged its result. Failed requests, reads of one key "
         "with unbounded staleness and the negative control do not count. Tests without a history only read values "
         "back. The simulation's minutes are simulated."
     )
-    header = ["test", "runs", "minutes", "faults", "operations checked", "values read back"]
-    return [paragraph(text), figures(header, sorted(rows))]
+    return [paragraph(text), *tables] if (tables := operations_table(runs)) else []
 
 
 def simulation(seeds: Runs) -> list[str]:
@@ -216,18 +236,35 @@ def readers(runs: Runs) -> list[str]:
     return [figures(header, rows)] if rows else []
 
 
-def soak(protocols: Runs) -> list[str]:
+def soak_steps(run: Run) -> str:
+    # Records without the field are of three nodes.
+    nodes, steps = run.number("nodes") or 3, Runs([run]).counts("steps")
+    length = counted(run.number("seconds") // 60, "minute")
+    completed = listed(counted(count, name) for name, count in steps.items()) or "no step"
+    return f"A soak of {length} on {nodes} nodes completed {completed}."
+
+
+def soak(soaks: Sequence[Runs]) -> list[str]:
+    """Each soak has the runs of one stage."""
+    text = (
+        "A paced load runs through an upgrade, kills, restarts, splits and backups ([method](../testing/soak.md)). A "
+        "second is served if all of its requests succeed within 5 s. Memory and open files are medians of one "
+        "process, without a restart."
+    )
+    blocks: list[str] = []
+    for runs in soaks:
+        blocks += [paragraph(soak_steps(run)) for run in runs.of_kind("soak")]
+        blocks += [availability(runs.of_kind("soak-protocol")), *resources(runs.of_kind("soak-resource"))]
+    return [paragraph(text), *blocks] if blocks else []
+
+
+def availability(protocols: Runs) -> str:
     def row(run: Run) -> list[str]:
         requests, length = run.number("requests"), run.number("seconds")
         counts = [requests, requests - run.number("requests_served"), length, length - run.number("seconds_served")]
         cells = [f"{count:,}" for count in (*counts, run.number("seconds_slow"))]
         return [run.text("name"), *cells, seconds(run.number("slowest_ms"))]
 
-    text = (
-        "A paced load runs through an upgrade, kills, restarts, splits and backups ([method](../testing/soak.md)). A "
-        "second is served if all of its requests succeed within 5 s. Memory and open files are medians of one "
-        "process, without a restart."
-    )
     header = [
         "protocol",
         "requests",
@@ -237,7 +274,7 @@ def soak(protocols: Runs) -> list[str]:
         "with a request over 1 s",
         "slowest request",
     ]
-    return [paragraph(text), figures(header, map(row, protocols))] if protocols else []
+    return figures(header, map(row, protocols))
 
 
 def resources(runs: Runs) -> list[str]:

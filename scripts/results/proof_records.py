@@ -4,6 +4,7 @@ Resumption and the report both read a `Part`, so they cannot disagree. docs/test
 """
 
 import json
+import math
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
@@ -11,8 +12,11 @@ from functools import cached_property
 
 from proof_runs import Run, Runs
 
+# The part that runs a sample of the others' fault tests. All its results stand for one state of the product's code.
+CHECK = "check"
 # All parts, in the order of the report, each with a title for readers who do not know its name.
 PARTS = {
+    CHECK: "the fault tests for a release",
     "cluster": "the unit and cluster tests",
     "storms": "the fault storms",
     "disks": "the disk tests",
@@ -73,6 +77,8 @@ class Record:
     commit: str
     committed: str
     code: str = ""
+    # Like `code`, but without the tests.
+    product: str = ""
     seed: str = ""
     date: str = ""
     machine: str = ""
@@ -204,6 +210,20 @@ class Part:
         commits |= {(run.text("committed"), run.text("commit")) for run in self.runs if run.text("commit")}
         return sorted(commits)
 
+    @property
+    def timed_stages(self) -> dict[str, Record]:
+        """The last record of each stage of the check that follows its build."""
+        return {stage: record for stage, record in self.latest.items() if stage.startswith(f"{CHECK}:")}
+
+    @property
+    def minutes(self) -> int:
+        """How long the check took after its build, rounded up. A repeated stage counts once."""
+        return math.ceil(sum(record.seconds for record in self.timed_stages.values()) / 60)
+
+    def outdated_stages(self, product: str) -> list[str]:
+        """The stages of the check whose result does not count, because they ran on other code of the product."""
+        return [stage for stage, record in self.timed_stages.items() if record.product != product]
+
     def passed_on(self, code: str) -> bool:
         """Whether the last attempt ran on this code, and left nothing to repeat."""
         return bool(self.records) and self.records[-1].code == code and self.outcome == Outcome.PASSED
@@ -212,14 +232,14 @@ class Part:
         """Whether the next attempt continues the last one. A part whose stages have all passed starts again."""
         return not restart and (bool(only) or any(record.result != Result.PASSED for record in self.latest.values()))
 
-    def remaining(self, stages: Sequence[str], *, restart: bool, only: Collection[str]) -> list[str]:
-        """The stages that the next attempt runs."""
+    def remaining(self, stages: Sequence[str], *, restart: bool, only: Collection[str], product: str) -> list[str]:
+        """The stages that the next attempt runs, on this code of the product."""
         if only:
             return [stage for stage in stages if stage in only]
         if not self.resumes(restart=restart, only=only):
             return list(stages)
         passed = {stage for stage, record in self.latest.items() if record.result == Result.PASSED}
-        return [stage for stage in stages if stage not in passed]
+        return [stage for stage in stages if stage not in passed or stage in self.outdated_stages(product)]
 
     def catches(self, stage: str, mutants: Collection[str]) -> list[Run]:
         """The runs in which the stage caught one of these mutants, each with the commit that it stands for."""
@@ -231,11 +251,13 @@ class Part:
     def opening(self, attempt: Record, plan: Plan, kept: Collection[str]) -> list[Record]:
         """The records with which an attempt begins. `attempt` has its conditions, and `kept` names mutants to keep.
 
-        A stage without a record is planned even if this attempt leaves it out, so that one stage cannot pass a part.
+        A stage without a record, or with an outdated one, is planned even if this attempt leaves it out, so that one
+        stage cannot pass a part.
         """
         unknown = dict.fromkeys(record.stage for record in self.records if record.stage not in plan.known)
         removed = [replace(attempt, stage=stage, result=Result.REMOVED) for stage in unknown]
-        planned = dict.fromkeys([*plan.running, *(stage for stage in plan.stages if stage not in self.latest)])
+        current = self.latest.keys() - self.outdated_stages(attempt.product)
+        planned = dict.fromkeys([*plan.running, *(stage for stage in plan.stages if stage not in current)])
         return removed + [replace(attempt, stage=stage, runs=self.catches(stage, kept)) for stage in planned]
 
     def compacted(self) -> list[Record]:
@@ -256,6 +278,19 @@ class Part:
 
 def all_runs(parts: Iterable[Part]) -> Runs:
     return Runs(run for part in parts for run in part.runs)
+
+
+def long_parts(parts: Iterable[Part]) -> list[Part]:
+    """The parts that run their tests at full size."""
+    return [part for part in parts if part.name != CHECK]
+
+
+def finished_check(parts: Iterable[Part]) -> Part | None:
+    """The check, if all its stages have ended on the same code of the product. Some may have failed."""
+    for part in parts:
+        if part.timed_stages and not part.unfinished_stages and not part.outdated_stages(part.records[-1].product):
+            return part
+    return None
 
 
 def runs_of(parts: Iterable[Part], name: str) -> Runs:

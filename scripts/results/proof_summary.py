@@ -2,18 +2,31 @@
 
 It distinguishes a broken guarantee, a failure whose cause is not recorded, an open failure with a known cause, a
 fixed failure, and a check that did not run. It claims that no guarantee was broken only if every failure that stands
-has another recorded cause.
+has another recorded cause. The README states the sizes of a finished check, and otherwise those of the long parts.
+Failures come from all parts either way.
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from operator import itemgetter
 
 from markdown import paragraph
-from proof_records import PARTS, Cause, Part, Record, Result, runs_of
+from proof_records import PARTS, Cause, Part, Record, Result, finished_check, runs_of
 from proof_runs import STORMS, TIMED_STORMS, Runs
 from proof_words import counted, listed, seconds
 
 RESULTS = "docs/results/tests.md"
+
+
+@dataclass(frozen=True)
+class Evidence:
+    """The fault tests that a summary cites."""
+
+    # The subject of a sentence, and its verb if the sentence only lists the tests.
+    subject: str
+    includes: str
+    sizes: list[str]
+    storms: Runs
 
 
 def violations(part: Part) -> int:
@@ -54,25 +67,37 @@ def known_causes(part: Part) -> list[Cause]:
     return list(dict.fromkeys([*missed_times(part), *mutants, *noted]))
 
 
-def fault_tests(parts: Sequence[Part]) -> list[str]:
+def fault_tests(storms: Runs, disks: Runs, simulation: Runs) -> list[str]:
     """The sizes of the tests that injected faults."""
-    disks, soak = runs_of(parts, "disks"), runs_of(parts, "soak").of_kind("soak")
     sizes = [
-        (len(runs_of(parts, "storms").of_kind(*STORMS)), "storm"),
+        (len(storms.of_kind(*STORMS)), "storm"),
         (disks.of_kind("disk").faults, "disk fault"),
         (disks.of_kind("power-cut").faults, "power cut"),
-        (len(runs_of(parts, "simulation")), "simulated run"),
+        (len(simulation.of_kind("simulation")), "simulated run"),
     ]
-    tests = [counted(count, noun) for count, noun in sizes if count]
+    return [counted(count, noun) for count, noun in sizes if count]
+
+
+def of_check(check: Part) -> Evidence:
+    """All stages ran on the product's code of the last record's commit, though tests may have changed between them."""
+    last, runs = check.records[-1], check.runs
+    upgrade = ["an upgrade under load"] if runs.of_kind("soak").entry("steps", "upgrade") else []
+    subject = f"On commit {last.commit} of {last.committed[:10]}, {counted(check.minutes, 'minute')} of fault tests"
+    return Evidence(subject, "included", fault_tests(runs, runs, runs) + upgrade, runs)
+
+
+def of_long_parts(parts: Sequence[Part]) -> Evidence:
+    storms, soak = runs_of(parts, "storms"), runs_of(parts, "soak").of_kind("soak")
+    tests = fault_tests(storms, runs_of(parts, "disks"), runs_of(parts, "simulation"))
     if soak.faults:
         conditions = " on shared CPUs" if any(part.name == "soak" and part.shared_cpus for part in parts) else ""
         tests.append(f"{counted(soak.total('seconds') // 60, 'minute')} of load with node kills{conditions}")
-    return tests
+    return Evidence("Fault tests of earlier commits", "include", tests, storms)
 
 
-def verdict(parts: Sequence[Part]) -> list[str]:
+def verdict(parts: Sequence[Part], evidence: Evidence) -> list[str]:
     """The sentences on what ran, and on guarantees."""
-    tests = listed(fault_tests(parts))
+    tests = listed(evidence.sizes)
     sentences = []
     if broken := [f"{counted(violations(part), 'violation')} in {part.title}" for part in parts if violations(part)]:
         sentences.append(f"**A guarantee was broken**: {listed(broken)}.")
@@ -81,8 +106,8 @@ def verdict(parts: Sequence[Part]) -> list[str]:
     if not tests:
         return ["No fault test has a result.", *sentences]
     if sentences:
-        return [f"Fault tests of earlier commits include {tests}.", *sentences]
-    return [f"Fault tests of earlier commits found **no lost write and no consistency violation** in {tests}."]
+        return [f"{evidence.subject} {evidence.includes} {tests}.", *sentences]
+    return [f"{evidence.subject} found **no lost write and no consistency violation** in {tests}."]
 
 
 def explained_failures(parts: Sequence[Part], *, names_fixed: bool) -> list[str]:
@@ -109,18 +134,24 @@ def omissions(parts: Sequence[Part]) -> list[str]:
 
 def findings(parts: Sequence[Part], *, names_fixed: bool) -> list[str]:
     """The sentences that the README and the page share."""
-    sentences = verdict(parts)
-    if pause := runs_of(parts, "storms").of_kind(*TIMED_STORMS).most("leader_kill_ms"):
+    check = finished_check(parts)
+    evidence = of_check(check) if check else of_long_parts(parts)
+    sentences = verdict(parts, evidence)
+    if pause := evidence.storms.of_kind(*TIMED_STORMS).most("leader_kill_ms"):
         sentences.append(f"After a leader was killed under load, writes took up to {seconds(pause)} to resume.")
     return sentences + explained_failures(parts, names_fixed=names_fixed)
 
 
 def summary(parts: Sequence[Part]) -> str:
-    """The page's first paragraph, which names the checks that did not run."""
+    """The page's first paragraph, which also has the sizes of the long parts, and names the checks that did not run."""
+    sizes = of_long_parts(parts).sizes if finished_check(parts) else []
+    longer = [f"The longer tests, each on its own commit, include {listed(sizes)}."] if sizes else []
     not_run = [f"**Not run**: {'; '.join(omitted)}."] if (omitted := omissions(parts)) else []
-    return paragraph(" ".join(findings(parts, names_fixed=True) + not_run))
+    return paragraph(" ".join(findings(parts, names_fixed=True) + longer + not_run))
 
 
 def readme_summary(parts: Sequence[Part]) -> str:
-    details = "the dates, and the checks that did not run" if omissions(parts) else "the dates"
+    details = "the longer tests" if finished_check(parts) else "the dates"
+    if omissions(parts):
+        details += ", and the checks that did not run"
     return paragraph(" ".join([*findings(parts, names_fixed=False), f"The [results]({RESULTS}) list {details}."]))

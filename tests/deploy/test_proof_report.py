@@ -1,6 +1,7 @@
 """The report of the long tier: the README's summary and docs/results/tests.md."""
 
 import re
+import subprocess
 import sys
 import tempfile
 import unittest
@@ -61,7 +62,9 @@ class CommittedFiles(unittest.TestCase):
             self.assertEqual(file.read_text(), text, f"{file} is out of date: run `scripts/proof report`")
 
     def test_the_scripts_know_the_same_parts(self) -> None:
-        self.assertIn(f"\nPROOF_PARTS=({' '.join(PARTS)})\n", (ROOT / "scripts/lib/last-results.sh").read_text())
+        script = 'source "$0/common.sh" && source "$0/last-results.sh" && echo "${PROOF_PARTS[@]}"'
+        known = subprocess.run(["bash", "-c", script, ROOT / "scripts/lib"], capture_output=True, text=True, check=True)
+        self.assertEqual(known.stdout.split(), list(PARTS))
 
 
 class Files(unittest.TestCase):
@@ -207,7 +210,7 @@ class Findings(unittest.TestCase):
 
     def test_parts_without_a_result_are_named_and_the_readme_points_to_them(self) -> None:
         parts = [passed("disks", CUTS)]
-        self.assertIn("**Not run**: the unit and cluster tests; the fault storms; ", summary_of(*parts))
+        self.assertIn("**Not run**: the fault tests for a release; the unit and cluster tests; ", summary_of(*parts))
         self.assertIn("; fuzzing; line coverage; the leak check; the soak test.", summary_of(*parts))
         self.assertTrue(unwrapped(readme_summary(parts)).endswith("the dates, and the checks that did not run."))
         self.assertTrue(unwrapped(readme_summary([passed(name) for name in PARTS])).endswith("list the dates."))
@@ -235,6 +238,68 @@ class Findings(unittest.TestCase):
             compacted = Part("disks", part.compacted())
             self.assertEqual("A guarantee was broken" in summary_of(part), stands, later)
             self.assertEqual((page_of(compacted), compacted.outcome), (page_of(part), part.outcome))
+
+
+class Check(unittest.TestCase):
+    """The README cites the check only if all its stages have ended on the same code of the product."""
+
+    def setUp(self) -> None:
+        storm = {"kind": "cluster", "operations": 7, "faults": {"kill": 2}, "leader_kill_ms": 900}
+        soak = {"kind": "soak", "nodes": 5, "seconds": 360, "steps": {"upgrade": 1, "replica move": 30}}
+        self.records = [
+            record(stage="build", product="p", seconds=3000),
+            record(storm, {"kind": "simulation"}, stage="check:a", product="p", seconds=3500),
+            record(CUTS, soak, stage="check:b", product="p", seconds=401, commit="c2", code="second", seed="9"),
+        ]
+        self.storms = passed("storms", *[{"kind": "cluster", "operations": 100, "leader_kill_ms": 3333}] * 4)
+
+    def readme(self, *others: Part) -> str:
+        return unwrapped(readme_summary([Part("check", self.records), self.storms, *others]))
+
+    def test_the_readme_has_its_commit_its_time_without_the_build_and_only_its_sizes(self) -> None:
+        self.assertEqual(
+            self.readme(),
+            f"On commit c2 of 2026-01-01, 66 minutes of fault tests found **{ALL_CLEAR}** in 1 storm, 20 power cuts, "
+            "1 simulated run and an upgrade under load. After a leader was killed under load, writes took up to 0.90 s "
+            "to resume. The [results](docs/results/tests.md) list the longer tests, and the checks that did not run.",
+        )
+
+    def test_the_page_keeps_its_figures_apart_from_those_of_the_long_parts(self) -> None:
+        text = page_of(Part("check", self.records), self.storms)
+        self.assertIn("The longer tests, each on its own commit, include 4 storms.", text)
+        own, _, longer = text.partition("## Checked operations")
+        self.assertIn("took 66 minutes after its build, on `2 cores` with the seed 9.", own)
+        self.assertIn("A soak of 6 minutes on 5 nodes completed 30 replica moves and 1 upgrade.", own)
+        self.assertIn("| storms at full load | 1 | 0.0 | 2 | 7 | |", own)
+        self.assertIn("| `check:b` | passed | 6.7 |", own)
+        self.assertIn("| storms at full load | 4 | 0.0 | | 400 | |", longer)
+
+    def test_an_unfinished_or_mixed_check_is_not_cited(self) -> None:
+        for last in (
+            record(stage="check:b", product="p", result=Result.PLANNED),
+            record(stage="check:b", product="p", result=Result.INTERRUPTED),
+            record(stage="check:b", product="other"),
+        ):
+            self.records[-1] = last
+            self.assertEqual(self.readme(), unwrapped(readme_summary([self.storms])))
+            self.assertIn("has no complete result", page_of(Part("check", self.records)))
+
+    def test_a_passed_check_hides_no_failure_of_another_part(self) -> None:
+        for failed, sentence, is_clear in [
+            (failure({"violations": 1}), "**A guarantee was broken**: 1 violation in the disk tests.", False),
+            (failure(), UNEXPLAINED, False),
+            (failure(SLOW_PUT), "**One failure is open**: a put took", True),
+        ]:
+            text = self.readme(Part("disks", [failed]))
+            self.assertIn(sentence, text)
+            self.assertEqual(ALL_CLEAR in text, is_clear, text)
+
+    def test_its_own_violation_is_reported_whether_or_not_it_finished(self) -> None:
+        self.records.append(replace(failure({"violations": 1}), stage="check:c", product="p"))
+        for later in ([], [record(stage="check:c", product="other", result=Result.PLANNED)]):
+            self.records += later
+            self.assertIn("**A guarantee was broken**: 1 violation in the fault tests for a release.", self.readme())
+            self.assertNotIn(ALL_CLEAR, self.readme())
 
 
 class Figures(unittest.TestCase):
@@ -330,6 +395,17 @@ class Figures(unittest.TestCase):
         text = page_of(passed("soak", {"kind": "soak-protocol", "name": "Redis", **requests}, disk))
         self.assertIn("| Redis | 1,000,000 | 101 | 1,000 | 1 |", text)
         self.assertIn("| disk, node 2 | **growing** |", text)
+
+    def test_each_soak_has_its_own_nodes_steps_and_table(self) -> None:
+        def soak(stage: str, requests: int, **fields: object) -> Record:
+            protocol = {"kind": "soak-protocol", "name": "Redis", "requests": requests}
+            return record({"kind": "soak", **fields}, protocol, stage=stage)
+
+        calm = soak("soak", 10, seconds=7206, steps={"kill": 12})
+        moving = soak("moving-soak", 20, seconds=1800, nodes=5, steps={"merge": 4, "replica move": 9})
+        _, first, second = page_of(Part("soak", [calm, moving])).split("A soak of ")
+        self.assertRegex(first, r"(?s)^120 minutes on 3 nodes completed 12 kills\..*\| Redis \| 10 \|")
+        self.assertRegex(second, r"(?s)^30 minutes on 5 nodes completed 4 merges and 9 replica moves\..*Redis \| 20 ")
 
     def test_the_sizes_of_the_operations_under_one_condition_are_added_up(self) -> None:
         sizes = {"acknowledged_bytes": 10, "log_bytes": 11, "peak_bytes": 96, "budget_bytes": 128}

@@ -12,7 +12,7 @@ from pathlib import Path
 SCRIPTS = Path(__file__).resolve().parents[2] / "scripts"
 sys.path.insert(0, str(SCRIPTS / "results"))
 
-from proof_records import Part  # noqa: E402
+from proof_records import Part, finished_check  # noqa: E402
 from proof_store import read_part  # noqa: E402
 
 LIBRARIES = """
@@ -40,6 +40,9 @@ stage_step() {
 run_part disks "${JOBS:-1}" ${STEPS:-step:a step:b step:c}
 proof_results publish
 """
+
+# The same stages as the part `check`.
+CHECK_PART = SCRIPT.replace("step", "check").replace("disks", "check")
 
 # Like the stage of scripts/proof. The mutants that MISS names are not caught.
 MUTANTS_PART = """
@@ -200,6 +203,29 @@ class ProofResults(unittest.TestCase):
         self.assertFalse(is_due())
         self.commit("other.rs")
         self.assertTrue(is_due())
+
+    def test_the_check_resumes_after_a_change_of_the_tests_and_starts_again_after_one_of_the_product(self) -> None:
+        self.attempt(CHECK_PART, FAIL="b")
+        seed = self.part("check").records[-1].seed
+        self.commit("tests/fix.rs")
+        self.assertEqual(self.attempt(CHECK_PART, FAIL="b"), ["b"])
+        fix = self.commit("fix.rs")
+        self.assertEqual(self.attempt(CHECK_PART), ["a", "b", "c"])
+        part = self.part("check")
+        self.assertEqual((part.outcome, part.failures, finished_check([part])), ("passed", [], part))
+        self.assertEqual({(record.commit, record.seed) for record in part.records}, {(fix, seed)})
+        self.assertIn("; minutes after the build: ", self.bash(f"{LIBRARIES}report_long_tier 2>&1"))
+
+    def test_one_stage_on_a_changed_product_leaves_the_check_unfinished(self) -> None:
+        self.attempt(CHECK_PART)
+        self.commit("fix.rs")
+        self.assertEqual(self.attempt(CHECK_PART, ONLY_STAGES="check:b"), ["b"])
+        self.assertEqual(self.part("check").unfinished_stages, ["check:a", "check:c"])
+        self.assertEqual(self.attempt(CHECK_PART), ["a", "c"])
+        self.assertEqual(self.part("check").outcome, "passed")
+
+    def test_the_check_is_never_due_because_the_long_parts_include_its_tests(self) -> None:
+        self.assertEqual(self.results('due "$(code_hash)"'), self.bash(LIBRARIES + 'say "${LONG_PARTS[*]}"'))
 
     def test_an_interrupted_or_killed_part_resumes_and_counts_no_run_twice(self) -> None:
         for variables in ({}, {"SIGNAL": "KILL"}):
