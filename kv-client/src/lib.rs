@@ -52,6 +52,7 @@ mod scope;
 mod hot_keys;
 mod retry;
 mod local_retry;
+mod repeat;
 mod route_cache;
 mod membership;
 mod root_cause;

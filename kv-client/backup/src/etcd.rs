@@ -10,6 +10,7 @@ use kv_client::latest::admin::{Keyspace, UpdateKeyspaceRequest};
 use kv_proto::levels::{ETCD, ETCD_COPIES};
 use kv_proto::pb::v1::KeyspaceIdentity;
 
+use crate::catalog_edits;
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::keyspaces::catalog;
 
@@ -78,17 +79,22 @@ pub(crate) fn taken_over(name: &str) -> BackupError {
     )
 }
 
+/// Closes or opens a keyspace. The condition on its generation makes a repeat harmless: opening raises the generation,
+/// after which the cluster ignores a second opening and refuses a late closing.
 async fn set_restoring(
     client: &Client,
     name: &str,
     seen: SeenKeyspace,
     is_restoring: bool,
 ) -> kv_client::Result<Option<Keyspace>> {
-    let request = UpdateKeyspaceRequest {
-        name: name.to_owned(),
-        is_restoring: Some(is_restoring),
-        etcd_generation: seen.etcd_generation,
-        ..Default::default()
-    };
-    Ok(client.admin().latest().update_keyspace(request.bound_to(seen.identity)).await?.keyspace)
+    let admin = client.admin().latest();
+    let unchanged = UpdateKeyspaceRequest { name: name.to_owned(), ..Default::default() }.bound_to(seen.identity);
+    let mut etcd_generation = seen.etcd_generation;
+    if etcd_generation.is_none() {
+        // An empty update returns the keyspace from the catalog's leader. A list may lag.
+        let current = catalog_edits::update(|| admin.update_keyspace(unchanged.clone())).await?.keyspace;
+        etcd_generation = current.and_then(|keyspace| keyspace.etcd).map(|etcd| etcd.generation);
+    }
+    let request = UpdateKeyspaceRequest { is_restoring: Some(is_restoring), etcd_generation, ..unchanged };
+    Ok(catalog_edits::update(|| admin.update_keyspace(request.clone())).await?.keyspace)
 }

@@ -76,6 +76,7 @@ mod key_names;
 pub mod undecryptable;
 mod digest;
 mod etcd;
+mod catalog_edits;
 pub mod keyspaces;
 pub mod progress;
 pub mod error;

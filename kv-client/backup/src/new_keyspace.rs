@@ -6,17 +6,15 @@ use std::time::Duration;
 
 use kv_client::latest::Latest;
 use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest, UpdateKeyspaceRequest};
-use kv_client::{Admin, Client, Keyspace, Outcome, Routes, ServiceError, latest};
+use kv_client::{Admin, Client, Keyspace, Routes, ServiceError, latest};
 use kv_proto::pb::v1::KeyspaceIdentity;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{BackupError, ErrorContext as _, Result};
-use crate::etcd;
 use crate::manifest::Settings;
 use crate::shards::with_shards_at;
+use crate::{catalog_edits, etcd};
 
-/// How long a change of a keyspace is repeated after its outcome was unknown.
-const REPEAT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long the shards of a new keyspace may take to elect leaders. A node creates its replicas one after another, and
@@ -107,29 +105,7 @@ async fn update_if_permitted(
 
 /// Makes an update that may be applied twice, so that a failover of the catalog does not fail a long restore.
 pub(crate) async fn update_settings(admin: &Admin<Latest>, request: UpdateKeyspaceRequest) -> kv_client::Result<()> {
-    let (updated, _) = repeat_after_unknown_outcome(|| admin.update_keyspace(request.clone())).await;
-    updated.map(drop)
-}
-
-/// Once an attempt's outcome is unknown, sends further ones until the cluster decides. Also returns whether an earlier
-/// attempt may have been applied.
-async fn repeat_after_unknown_outcome<T, F: Future<Output = kv_client::Result<T>>>(
-    send: impl Fn() -> F,
-) -> (kv_client::Result<T>, bool) {
-    let until = Instant::now() + REPEAT_TIMEOUT;
-    let mut may_be_applied = false;
-    loop {
-        let result = send().await;
-        let is_undecided = result.as_ref().is_err_and(|error| {
-            let is_transient = error.service().is_none_or(|error| error.retry_after().is_some());
-            error.outcome() == Outcome::Unknown || (may_be_applied && is_transient)
-        });
-        if !is_undecided || Instant::now() > until {
-            return (result, may_be_applied);
-        }
-        may_be_applied = true;
-        sleep(POLL_INTERVAL).await;
-    }
+    catalog_edits::update(|| admin.update_keyspace(request.clone())).await.map(drop)
 }
 
 /// Returns the identity of the new keyspace.
@@ -139,13 +115,9 @@ pub(crate) async fn create_and_wait(client: &Client, request: &CreateKeyspaceReq
     if request.etcd {
         etcd::check_level(client, name).await?;
     }
-    // If a node fails before it responds, the next attempt shows whether it created the keyspace.
-    let created = match repeat_after_unknown_outcome(|| admin.create_keyspace(request.clone())).await {
-        (Err(error), true) if matches!(error.service(), Some(ServiceError::AlreadyExists { .. })) => None,
-        (created, _) => {
-            created.doing(|| format!("create keyspace {name}"))?.keyspace.map(|keyspace| keyspace.identity())
-        }
-    };
+    let created = catalog_edits::create(|| admin.create_keyspace(request.clone())).await;
+    let created = created.doing(|| format!("create keyspace {name}"))?;
+    let created = created.and_then(|response| response.keyspace).map(|keyspace| keyspace.identity());
     let until = Instant::now() + READY_TIMEOUT;
     loop {
         let listed = admin.list_keyspaces(ListKeyspacesRequest {}).await.doing(|| "list keyspaces".to_owned())?;

@@ -22,6 +22,7 @@ use kv_proto::levels::USER_ETCD_KEYSPACES;
 use kv_proto::timestamp::now_ms;
 use prost::Message;
 
+use crate::catalog_edits;
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::listing::file;
 use crate::manifest::{KeyspaceBackup, Manifest};
@@ -184,7 +185,8 @@ impl Users {
             let now = now.iter().map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone())).collect();
             let remove = known.map(|known| named(&known.grants, &now).0).unwrap_or_default();
             let request = SaveRoleRequest { name: role.name.clone(), create: known.is_none(), add, remove };
-            admin.save_role(request).await.doing(|| format!("restore role {}", role.name))?;
+            let saved = catalog_edits::create(|| admin.save_role(request.clone())).await;
+            saved.doing(|| format!("restore role {}", role.name))?;
             result.roles.push(role.name.clone());
         }
         let existing = admin.list_users(ListUsersRequest {}).await.doing(|| "read users".to_owned())?.users;
@@ -223,10 +225,11 @@ impl Users {
             etcd_keyspace: Some(self.etcd_keyspace(user, names)),
             ..SaveUserRequest::default()
         };
-        admin.save_user(request).await.doing(doing)?;
+        catalog_edits::create(|| admin.save_user(request.clone())).await.doing(doing)?;
         let has = |user: &User, id: &str| user.keys.iter().any(|key| key.key_id == id);
         for key in known.iter().flat_map(|known| &known.keys).filter(|key| !has(user, &key.key_id)) {
-            admin.delete_key(DeleteKeyRequest { key_id: key.key_id.clone() }).await.doing(doing)?;
+            let request = DeleteKeyRequest { key_id: key.key_id.clone() };
+            catalog_edits::delete(|| admin.delete_key(request.clone())).await.doing(doing)?;
         }
         let now_ms = now_ms();
         for key in &user.keys {
@@ -235,7 +238,7 @@ impl Users {
             if existing.is_some_and(|existing| existing.operations_per_second != key.operations_per_second) {
                 let operations_per_second = Some(key.operations_per_second);
                 let request = UpdateKeyRequest { key_id: key.key_id.clone(), operations_per_second };
-                admin.update_key(request).await.doing(doing)?;
+                catalog_edits::update(|| admin.update_key(request.clone())).await.doing(doing)?;
             }
             if is_over || existing.is_some() {
                 continue;
@@ -248,7 +251,7 @@ impl Users {
                 hash: key.hash.clone(),
                 operations_per_second: key.operations_per_second,
             };
-            admin.create_key(request).await.doing(doing)?;
+            catalog_edits::create(|| admin.create_key(request.clone())).await.doing(doing)?;
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use kv_client::Client;
 use kv_client::latest::admin::{Keyspace, KeyspaceLink};
 
 use crate::error::{MirrorError, Result};
-use crate::pair::{Pair, STANDBY_ROLES, current_keyspace, is_linked, set_link};
+use crate::pair::{Pair, STANDBY_ROLES, current_keyspace, is_linked, set_link_until_decided};
 use crate::standby::{Standby, with_retries};
 use crate::state::NO_OWNER;
 use crate::writer::FencedWriter;
@@ -33,7 +33,7 @@ impl FencedStandby {
     pub(crate) async fn fence(client: &Client, known: &Keyspace) -> Result<Self> {
         let link = known.link.clone().unwrap_or_default();
         let replaced = link.number;
-        let keyspace = set_link(client, known, link).await?;
+        let keyspace = set_link_until_decided(client, known, link).await?;
         // A cluster of release 0.1.1 or earlier accepts the request even after a takeover, which changes the lineage.
         if keyspace.lineage != known.lineage {
             let why = format!("keyspace {} took over temporarily, and is a standby again", known.name);

@@ -9,6 +9,7 @@
 //! Not here: replicating the changes (`follower`).
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kv_backup::keyspaces::tenants_of;
@@ -16,6 +17,7 @@ use kv_backup::manifest::Settings;
 use kv_backup::redis_values::user_keys;
 use kv_backup::restore::create_standby;
 use kv_client::latest::admin::{Keyspace, KeyspaceLink, KeyspaceState, LinkRole, UpdateKeyspaceRequest};
+use kv_client::latest::repeat_after_unknown_outcome;
 use kv_client::{Client, ServiceError};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::v1::KeyspaceIdentity;
@@ -25,6 +27,9 @@ use crate::error::{ErrorContext as _, MirrorError, Result};
 use crate::follower::Follower;
 use crate::pieces::SHARDS_MAX;
 use crate::state;
+
+/// How long transient errors are retried. A cluster may be electing leaders, or some nodes may have an old catalog.
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why [`LinkOptions::merges`] does not apply to a Redis database.
 pub const NO_MERGED_DATABASE: &str =
@@ -117,7 +122,8 @@ pub(crate) fn is_linked(keyspace: &Keyspace, roles: &[LinkRole], id: &str) -> bo
 /// may lag.
 pub(crate) async fn current_keyspace(client: &Client, name: &str) -> Result<Option<Keyspace>> {
     let request = UpdateKeyspaceRequest { name: name.to_owned(), ..UpdateKeyspaceRequest::default() };
-    match client.admin().latest().update_keyspace(request).await {
+    let admin = client.admin().latest();
+    match repeat_after_unknown_outcome(RETRY_TIMEOUT, || admin.update_keyspace(request.clone())).await {
         Err(error) if matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. })) => Ok(None),
         read => {
             let keyspace = read.doing(|| format!("read keyspace {name}"))?.keyspace;
@@ -126,17 +132,43 @@ pub(crate) async fn current_keyspace(client: &Client, name: &str) -> Result<Opti
     }
 }
 
-/// Replaces the link of the keyspace `seen`, unless another keyspace has taken its name.
+/// Replaces the link of the keyspace `seen`, unless another keyspace has taken its name. Makes one attempt, for callers
+/// that decide for themselves whether to repeat it.
 pub(crate) async fn set_link(client: &Client, seen: &Keyspace, link: KeyspaceLink) -> Result<Keyspace> {
-    let request = UpdateKeyspaceRequest { name: seen.name.clone(), link: Some(link), ..Default::default() };
-    change(client, seen.identity(), request).await
+    let request = link_request(seen, link).bound_to(Some(seen.identity()));
+    let changed = client.admin().latest().copying().update_keyspace(request).await;
+    Ok(changed.doing(|| format!("change keyspace {}", seen.name))?.keyspace.unwrap_or_default())
 }
 
+/// Like [`set_link`], but repeats the request after an unknown outcome.
+pub(crate) async fn set_link_until_decided(client: &Client, seen: &Keyspace, link: KeyspaceLink) -> Result<Keyspace> {
+    let error = match change(client, seen.identity(), link_request(seen, link.clone())).await {
+        Err(error) if error.is_refused() && error.may_be_applied() => error,
+        changed => return changed,
+    };
+    // The lost attempt may have replaced the number that the request names. So may the same request of another process,
+    // with which a standby's number must not be shared. The link is therefore set once more instead of being adopted.
+    let current = current_keyspace(client, &seen.name).await?;
+    let Some(number) = current.and_then(|current| number_if_applied(seen, &link, &current)) else { return Err(error) };
+    change(client, seen.identity(), link_request(seen, KeyspaceLink { number, ..link })).await
+}
+
+/// Returns the number of the current link, if a request like `asked` has set it directly after the record `seen`.
+fn number_if_applied(seen: &Keyspace, asked: &KeyspaceLink, current: &Keyspace) -> Option<u64> {
+    let link = current.link.as_ref()?;
+    (is_same_link(link, asked) && link.number == seen.epoch + 1).then_some(link.number)
+}
+
+fn link_request(seen: &Keyspace, link: KeyspaceLink) -> UpdateKeyspaceRequest {
+    UpdateKeyspaceRequest { name: seen.name.clone(), link: Some(link), ..Default::default() }
+}
+
+/// Updates the keyspace `seen`, and repeats the request after an unknown outcome.
 async fn change(client: &Client, seen: KeyspaceIdentity, request: UpdateKeyspaceRequest) -> Result<Keyspace> {
-    let name = request.name.clone();
+    let admin = client.admin().latest().copying();
     let request = request.bound_to(Some(seen));
-    let changed = client.admin().latest().copying().update_keyspace(request).await;
-    Ok(changed.doing(|| format!("change keyspace {name}"))?.keyspace.unwrap_or_default())
+    let changed = repeat_after_unknown_outcome(RETRY_TIMEOUT, || admin.update_keyspace(request.clone())).await;
+    Ok(changed.doing(|| format!("change keyspace {}", request.name))?.keyspace.unwrap_or_default())
 }
 
 impl Site {
@@ -207,7 +239,7 @@ impl Pair {
             Some(found) if standby_link(&found).is_some_and(|known| is_same_link(known, &link)) => found,
             Some(found) => {
                 self.check(source, &found, options).await?;
-                set_link(client, &found, link).await?
+                set_link_until_decided(client, &found, link).await?
             }
             None => {
                 let settings = Settings::of(source);

@@ -15,12 +15,12 @@ use kv_client::{Client, Timestamp};
 use tokio::time::{Instant, sleep};
 
 use crate::error::{ErrorContext as _, MirrorError, Result};
-use crate::pair::{LinkOptions, Pair, STANDBY_ROLES, is_linked, keyspaces, merge_obstacle, set_link};
+use crate::pair::{
+    LinkOptions, Pair, RETRY_TIMEOUT, STANDBY_ROLES, is_linked, keyspaces, merge_obstacle, set_link,
+    set_link_until_decided,
+};
 use crate::state::{KEY, Phase, State};
 use crate::writer::{FencedWriter, read};
-
-/// How long transient errors are retried. A cluster may be electing leaders, or some nodes may have an old catalog.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The delay between retries.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
@@ -153,7 +153,8 @@ pub async fn promote_with(client: &Client, standby: &Standby, options: PromoteOp
     let seen = keyspaces(client).await?.into_iter().find(|keyspace| keyspace.name == *name);
     let seen = seen.ok_or_else(|| MirrorError::refused(format!("keyspace {name} was deleted"), ""))?;
     if !standby.follows() {
-        set_link(client, &seen, KeyspaceLink { role: LinkRole::TookOver.into(), ..link.clone() }).await?;
+        let link = KeyspaceLink { role: LinkRole::TookOver.into(), ..link.clone() };
+        set_link_until_decided(client, &seen, link).await?;
         return Ok(None);
     }
     // Fence off any replicating process, so that the state read here is final.

@@ -3,6 +3,7 @@
 //!
 //! Not here: switchovers that nothing disturbs (`replicate`).
 
+mod etcd_restore;
 mod recreated;
 
 use std::sync::Arc;
@@ -307,6 +308,22 @@ async fn a_freeze_with_an_unknown_outcome_is_not_repeated_after_an_abort() -> Re
     let failed = freeze.release(switching).await?;
     ensure!(failed.code == Some(1) && failed.stderr.contains("has aborted the switchover"), "{failed:?}");
     finish(primary, standby, [true, false]).await
+}
+
+/// The test fences the standby itself, so that to the switchover only the response is lost.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_whose_fence_has_an_unknown_outcome_takes_a_number_of_its_own() -> Result<()> {
+    let (primary, standby) = pair(Settings::default()).await?;
+    let fence = Relay::start(&standby, &primary, LinkRole::Follows).await?;
+    let switching = switchover(&fence.address, &primary.address);
+    fence.held().await?;
+    standby.set_link(standby.link().await?).await?;
+    let lost = standby.link().await?.number;
+    fence.hold.is_lost.store(true, Ordering::Relaxed);
+    let switched = fence.release(switching).await?;
+    ensure!(switched.code == Some(0), "{switched:?}");
+    ensure!(standby.link().await?.number > lost, "the switchover has adopted the number of another request");
+    finish(primary, standby, [false, true]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

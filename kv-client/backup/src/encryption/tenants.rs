@@ -4,6 +4,7 @@ use kv_client::Client;
 use kv_client::latest::access::{ListTenantsRequest, Tenant};
 use kv_client::latest::admin::Keyspace;
 
+use crate::catalog_edits;
 use crate::error::{BackupError, ErrorContext as _, Result};
 
 /// The tenants of the destination cluster.
@@ -70,9 +71,10 @@ impl DestinationTenants {
 
     /// Creates the deleted tenants again with their last quotas. The cluster gives them their keys back.
     pub(crate) async fn recreate_deleted(&self, client: &Client) -> Result<()> {
+        let admin = client.admin().latest();
         for tenant in &self.deleted {
-            let request = tenant.create_request();
-            client.admin().latest().save_tenant(request).await.doing(|| format!("restore tenant {}", tenant.name))?;
+            let created = catalog_edits::create(|| admin.save_tenant(tenant.create_request())).await;
+            created.doing(|| format!("restore tenant {}", tenant.name))?;
         }
         Ok(())
     }
