@@ -39,7 +39,11 @@ const CONSENSUS: &str = "openraft";
 /// Default filter for openraft. It warns per shard and heartbeat about a node that is down, and two of its modules log
 /// an error when a replica stops with a request in flight. The node logs the relevant part of both itself. Errors that
 /// explain why a Raft core stopped stay visible.
-const QUIET_CONSENSUS: &str = "openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat::worker=off";
+///
+/// Its `management` module logs an error for each change of members that fails, even if the leader has only lost its
+/// lease or an earlier change is not committed yet. The caller gets the same error, and retries or reports it.
+const QUIET_CONSENSUS: &str = "openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat::worker=off,\
+                               openraft::raft::api::management=off";
 
 /// Fragments of kv-raft's storage failure messages. After a failure, every shard and request in flight reports one.
 const STORAGE_FAILED: [&str; 2] = [LOG_ENGINE_FAILED, DATA_ENGINE_FAILED];
@@ -127,6 +131,13 @@ mod tests {
         fn on_event(&self, _: &Event<'_>, _: Context<'_, S>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    #[test]
+    fn a_failed_change_of_members_is_left_to_its_caller_but_a_failed_core_is_logged() {
+        let filter = log_filter::parse(&with_quiet_consensus("info")).unwrap();
+        assert!(!filter.would_enable("openraft::raft::api::management", &Level::ERROR));
+        assert!(filter.would_enable("openraft::core::raft_core", &Level::ERROR));
     }
 
     #[test]

@@ -4,10 +4,8 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kv_client::{Consumer, Keyspace, Lock};
-use kv_proto::pb::admin::v1::SetBalanceRequest;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::{Consistency, ReadOptions, RequestHeader, ScanRequest, ScanStreamRequest};
-use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::clients::raw;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::{http, wait};
@@ -93,12 +91,12 @@ async fn every_node_lists_and_counts_only_users_keys_also_after_splits() -> Resu
     let site = Site::start(Settings::default().nodes(5).shards(2)).await?;
     let ordered = site.keyspace("ordered", "--range").await?;
     let held = (fill(&ordered).await?, fill(&site.client.keyspace("default")).await?);
-    let mut admin = site.cluster.admin().await?;
-    admin.service().set_balance(with_change_timeout(SetBalanceRequest { paused: true })).await?;
-    let shard = admin.first_shard("ordered").await?;
+    let shard = site.cluster.admin().await?.first_shard("ordered").await?;
     // The second split separates a group's definition from its positions.
     for at in ["lock:{job}:", "consumer:{mails}:"] {
-        admin.split_and_wait(shard, at).await?;
+        // A split is refused while the balancer moves the shard.
+        let split = || async { site.cluster.admin().await?.split_and_wait(shard, at).await };
+        wait::until("the split", HANG_TIMEOUT, split).await?;
     }
     for (keyspace, reverse) in [("default", false), ("ordered", false), ("ordered", true)] {
         check_grpc(&site, keyspace, None, reverse).await?;
