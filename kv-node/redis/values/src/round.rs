@@ -409,7 +409,7 @@ fn text(fault: CommandError) -> String {
     match fault {
         CommandError::Abort(text) => text,
         CommandError::Error(text) => text.into_owned(),
-        CommandError::Unreadable => UNREADABLE.to_owned(),
+        CommandError::Unreadable => format!("{UNREADABLE} in time: it may be overloaded or have no leader"),
         CommandError::Defer | CommandError::Torn => TORN.to_owned(),
     }
 }

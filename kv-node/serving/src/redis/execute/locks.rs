@@ -25,19 +25,28 @@ fn locked_keys(replica: &Replica, space: Space, job_batches: &[Arc<JobBatch>]) -
     keys.map(|key| space.encode(&head_key(key))).filter(|key| replica.is_write_locked(key)).collect()
 }
 
+/// How a wait for locks has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LockWait {
+    Unneeded,
+    Ended,
+    TimedOut,
+}
+
 impl Executor {
-    /// Waits briefly for the transactions that write a key which these jobs read. Returns whether there were any.
-    pub(super) async fn await_locks(&self, queue_id: ShardQueueId, job_batches: &[Arc<JobBatch>]) -> bool {
+    /// Waits briefly for the transactions that write a key which these jobs read.
+    pub(super) async fn await_locks(&self, queue_id: ShardQueueId, job_batches: &[Arc<JobBatch>]) -> LockWait {
         let replica = queue_id.shard.id().and_then(|shard| self.shared().host.replica(shard));
         let Some(replica) = replica.filter(|replica| !replica.is_unlocked() && replica.is_leader()) else {
-            return false;
+            return LockWait::Unneeded;
         };
-        let Ok(space) = self.databases.space(keyspace(queue_id.database)) else { return false };
+        let Ok(space) = self.databases.space(keyspace(queue_id.database)) else { return LockWait::Unneeded };
         let locked = locked_keys(&replica, space, job_batches);
         let locked: Vec<&[u8]> = locked.iter().map(AsRef::as_ref).collect();
-        if !locked.is_empty() {
-            let _ = timeout(LOCK_WAIT_MAX, replica.settled(ReadKeys::Keys(&locked), None)).await;
+        if locked.is_empty() {
+            return LockWait::Unneeded;
         }
-        !locked.is_empty()
+        let has_ended = timeout(LOCK_WAIT_MAX, replica.settled(ReadKeys::Keys(&locked), None)).await.is_ok();
+        if has_ended { LockWait::Ended } else { LockWait::TimedOut }
     }
 }

@@ -31,6 +31,7 @@ use kv_values::round::{CurrentRows, JobBatch, JobResponse, evaluate_reads, is_fa
 use kv_values::rows::{Among, Position, Row, Rows, head_key};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::locks::LockWait;
 use super::rows::{LocalReplica, RowReader};
 use super::serial_reads::leading_round;
 use super::threads::guard;
@@ -124,7 +125,7 @@ impl Executor {
     ) -> JobResponses {
         let is_cross_shard = queue_id.shard == QueueShard::CrossShard;
         // Waiting first saves the ReadIndex of an attempt that would meet the locks.
-        self.await_locks(queue_id, slice::from_ref(&job_batch)).await;
+        let is_stuck = self.await_locks(queue_id, slice::from_ref(&job_batch)).await == LockWait::TimedOut;
         let mut answers = self.read_directly(queue_id, &job_batch, until).await?;
         for attempt in 1.. {
             let deferred = jobs_to_repeat(&job_batch.jobs, &answers, is_cross_shard);
@@ -137,7 +138,9 @@ impl Executor {
             // A follower learns only from a ReadIndex that a lock was released, so it does not wait.
             let is_direct = attempt < DIRECT_ATTEMPTS_MAX
                 && (is_cross_shard
-                    || (attempt == 1 && self.await_locks(queue_id, slice::from_ref(&rest)).boxed().await));
+                    || (attempt == 1
+                        && !is_stuck
+                        && self.await_locks(queue_id, slice::from_ref(&rest)).boxed().await != LockWait::Unneeded));
             let later = if is_direct {
                 self.read_directly(queue_id, &rest, until).await?
             } else {

@@ -35,6 +35,7 @@ use kv_values::sweep::written_values;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use super::locks::LockWait;
 use super::rows::{LocalReplica, RowReader};
 use super::shard_limit::jobs_within_shard_limit;
 use super::threads::guard;
@@ -162,7 +163,7 @@ impl Executor {
                 deadline.renew(at);
             }
             let job_batches: Arc<[_]> = taken.iter().map(|waiting| Arc::clone(&waiting.job_batch)).collect();
-            has_waited = !has_waited && self.await_locks(queue_id, &job_batches).await;
+            has_waited = !has_waited && self.await_locks(queue_id, &job_batches).await != LockWait::Unneeded;
             if has_waited {
                 // The batches that have arrived meanwhile join this round.
                 left = taken;
@@ -239,7 +240,7 @@ impl Executor {
                     retry.memory_acquired(Instant::now());
                 }
                 RetryStep::Regroup => return Ok(Vec::new()),
-                RetryStep::TimeOut => return Err(retries_exhausted(queue_id.shard)),
+                RetryStep::TimeOut => return Err(retries_exhausted(queue_id.shard, retry.plan().conflicts)),
                 RetryStep::Fail(error) => return Err(error),
             }
             database.until = database.until.max(retry.until());
@@ -273,6 +274,9 @@ impl Executor {
         reader.expect_jobs(job_batches, Vec::new());
         if queue_id.only_reads && queue_id.shard.is_queued() {
             reader.allow_follower_reads();
+        }
+        if !queue_id.shard.is_queued() {
+            reader.allow_slow_pages();
         }
         context.now = match snapshot {
             // The log of every shard has reached this time, so no key that has expired by then can reappear.
@@ -406,8 +410,12 @@ fn refused(error: ServiceError) -> RoundFailure {
 }
 
 /// Returns the error for a round that was repeated until its deadline. The round has changed nothing.
-fn retries_exhausted(shard: QueueShard) -> ServiceError {
-    let why = "other writes keep changing these keys, or one of their shards is not responding";
+fn retries_exhausted(shard: QueueShard, conflicts: u32) -> ServiceError {
+    let why = if conflicts == 0 {
+        "a shard that holds some of these keys did not respond in time: it may be overloaded or have no leader"
+    } else {
+        "other writes keep changing these keys, or one of their shards is not responding"
+    };
     shard.id().map_or_else(|| not_ready(why, NO_LEADER_RETRY), locked)
 }
 
@@ -438,10 +446,17 @@ mod tests {
     }
 
     #[test]
+    fn a_round_that_times_out_blames_other_writes_only_after_a_conflict() {
+        let blames =
+            |conflicts| retries_exhausted(QueueShard::Unqueued, conflicts).to_string().contains("other writes");
+        assert_eq!([0, 1].map(blames), [false, true]);
+    }
+
+    #[test]
     fn a_round_that_times_out_names_a_shard_only_if_its_queue_has_one() {
-        assert_eq!(retries_exhausted(QueueShard::Shard(ShardId(7))), locked(ShardId(7)));
+        assert_eq!(retries_exhausted(QueueShard::Shard(ShardId(7)), 1), locked(ShardId(7)));
         for shard in [QueueShard::Unqueued, QueueShard::NewDatabase, QueueShard::CrossShard] {
-            let error = retries_exhausted(shard);
+            let error = retries_exhausted(shard, 1);
             assert!(!error.to_string().contains(|character: char| character.is_ascii_digit()), "{error}");
             assert!(error.outcome() == Outcome::NotApplied && error.retry().helps(), "{error}");
         }

@@ -27,6 +27,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::upcoming_rows::UpcomingRows;
+use crate::redis::COMMAND_TIMEOUT;
 use crate::redis::blocking::block_on;
 use crate::redis::database::Database;
 
@@ -88,6 +89,8 @@ pub(in crate::redis) struct RowReader {
     followers: RefCell<HashMap<ShardId, Option<LocalReplica>>>,
     /// The slots that scans cover, if not all.
     slots: Option<RangeInclusive<Slot>>,
+    /// The start of a round that delays no queue, and may therefore wait longer for the pages of a scan.
+    unqueued_since: Option<Instant>,
     upcoming: RefCell<UpcomingRows>,
     runtime: Handle,
 }
@@ -109,6 +112,7 @@ impl RowReader {
             shard_count: OnceCell::new(),
             followers,
             slots: None,
+            unqueued_since: None,
             upcoming: RefCell::default(),
             runtime: Handle::current(),
         }
@@ -140,6 +144,11 @@ impl RowReader {
     /// Makes scans start and end with these slots.
     pub(in crate::redis) fn limit_scans(&mut self, slots: RangeInclusive<Slot>) {
         self.slots = Some(slots);
+    }
+
+    /// Declares that no other job waits for this round, so that its scans get a [`page_timeout`].
+    pub(super) fn allow_slow_pages(&mut self) {
+        self.unqueued_since = Some(Instant::now());
     }
 
     /// Returns the replicas that were used for follower reads.
@@ -297,6 +306,12 @@ impl RowReader {
     }
 }
 
+/// Returns the timeout of a scan's next page. A page that fails discards all earlier ones, so it may take as long as
+/// they did. A shard that does not respond at all still fails a short scan early.
+fn page_timeout(scanned_for: Duration) -> Duration {
+    scanned_for.clamp(READ_TIMEOUT, COMMAND_TIMEOUT)
+}
+
 /// Gives the writes that began before a reservation time to end.
 async fn await_writes_in_flight(database: &Database) {
     sleep(Duration::from_millis(database.conflicts.min(10).into())).await;
@@ -419,13 +434,27 @@ impl Rows for RowReader {
     fn keys(&self, among: &Among, from: Option<&Position>, most: usize) -> Result<(Vec<Bytes>, Option<Position>)> {
         let first = self.slots.as_ref().map(|slots| (*slots.start(), among.0.clone()));
         let from = from.or(first.as_ref());
-        let (keys, next, examined) =
-            self.wait(async { self.briefly().scan(among, from, most).await.map_err(|_| CommandError::Unreadable) })?;
+        let (keys, next, examined) = self.wait(async {
+            let scanned_for = self.unqueued_since.map_or(Duration::ZERO, |since| since.elapsed());
+            let database = Database { until: Instant::now() + page_timeout(scanned_for), ..self.database.clone() };
+            database.scan(among, from, most).await.map_err(|_| CommandError::Unreadable)
+        })?;
         self.examined_keys.update(|total| total + u64::from(examined));
         Ok((keys, next.filter(|(slot, _)| self.slots.as_ref().is_none_or(|slots| slot <= slots.end()))))
     }
 
     fn examined_keys(&self) -> u64 {
         self.examined_keys.get()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_scan_waits_longer_for_a_page_than_a_short_one() {
+        let timeouts = [0, 1, 7, 100].map(|seconds| page_timeout(Duration::from_secs(seconds)).as_secs());
+        assert_eq!(timeouts, [1, 1, 7, 10]);
     }
 }
