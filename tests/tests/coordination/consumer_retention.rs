@@ -110,6 +110,23 @@ async fn any_writer_turns_retention_on_once_and_an_operators_choice_stands() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_retention_of_0_in_an_applied_file_stands_for_new_and_existing_keyspaces() -> Result<()> {
+    let site = Site::start(Settings::default().nodes(1).shards(1)).await?;
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("cluster.yaml");
+    std::fs::write(&file, "keyspaces: {default: {retention: 0}, cache: {retention: 0}}")?;
+    let apply = format!("apply {}", file.display());
+    site.run(&apply).await?;
+    for name in ["default", "cache"] {
+        site.client.keyspace(name).consumer("mails").await?.leave().await;
+        ensure!(retention(&site, name).await? == 0, "a consumer group has given {name} a retention");
+    }
+    let again = site.run(&apply).await?;
+    ensure!(again.contains("the cluster matches the file"), "{again}");
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_group_that_a_quota_refuses_changes_no_retention() -> Result<()> {
     /// Shorter than the retry delay that a tenant at its quota receives, so the client returns the error immediately.
     const NO_RETRY: Duration = Duration::from_secs(8);

@@ -49,7 +49,10 @@ pub(super) fn notes(change: &Change, state: &ClusterState) -> Vec<String> {
             let zones: Vec<String> = change.changed.names("leader_zones").into_iter().collect();
             let replicas = (change.action == Action::Update && change.changed.has("replicas"))
                 .then(|| "its replicas change in the background; kvctl action list shows the progress".to_owned());
-            empty_zones(&zones, &state.nodes).into_iter().chain(replicas).collect()
+            let retention =
+                [&change.before, &change.changed].iter().all(|fields| fields.number("retention") == Some(0));
+            let retention = retention.then(|| "consumer groups will not give it a retention".to_owned());
+            empty_zones(&zones, &state.nodes).into_iter().chain(replicas).chain(retention).collect()
         }
         (Kind::Schedule, Action::Delete) => vec!["its backups stay in the target".to_owned()],
         (Kind::Schedule, Action::Create | Action::Update) => schedule_notes(&change.after(), state),

@@ -64,12 +64,16 @@ impl Context {
             }
             Kind::Keyspace => {
                 let mut seen = change.keyspace;
+                let mut has_default_retention = false;
                 if change.action == Action::Create {
                     let created = self.write(doing, admin.create_keyspace(requests::create_keyspace(change))).await?;
                     seen = created.keyspace.as_ref().map(Keyspace::identity);
+                    has_default_retention = created.keyspace.as_ref().is_some_and(Keyspace::has_never_had_retention);
                     self.await_ready(KeyspaceListing { keyspace: created.keyspace, shards: 0 }).await?;
                 }
-                if change.action == Action::Update || requests::needs_update(change) {
+                // A creation cannot express an explicit 0, which keeps consumer groups from setting a retention.
+                let refuses_retention = has_default_retention && change.changed.number("retention") == Some(0);
+                if change.action == Action::Update || refuses_retention || requests::needs_update(change) {
                     let request = requests::update_keyspace(change).bound_to(seen);
                     let voters = request.replicas;
                     let updated = self.write(doing, admin.update_keyspace(request)).await?;

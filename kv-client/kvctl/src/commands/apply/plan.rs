@@ -23,6 +23,9 @@ const SCHEDULES_MAX: usize = 16;
 /// Resetting this setting decrypts the cluster, which a file must not cause by omission.
 const UNPRUNED_SETTING: &str = "encrypt_at_rest";
 
+/// Nodes that support only lower feature levels do not record an explicit retention of 0.
+const EXPLICIT_RETENTION_LEVEL: u32 = 26;
+
 /// Returns the changes in execution order. They must not be executed if any problem was added.
 pub(super) fn plan(manifest: &Manifest, state: &ClusterState, prune: bool, problems: &mut Vec<Problem>) -> Vec<Change> {
     let mut planner = Planner { manifest, state, after: state.objects.clone(), problems };
@@ -115,8 +118,12 @@ impl Planner<'_> {
     fn update(&mut self, id: &ObjectId, before: &Fields, declared: &Fields) -> Option<Change> {
         let mut changed = Fields::default();
         for (&field, value) in &declared.0 {
+            // An explicit 0 differs from the default, because consumer groups leave it as it is.
+            let is_default = field == "retention"
+                && self.state.feature_level >= EXPLICIT_RETENTION_LEVEL
+                && self.state.default_retentions.contains(id);
             match (id.0.mutability(field), before.0.get(field)) {
-                (_, Some(current)) if current == value => {}
+                (_, Some(current)) if current == value && !is_default => {}
                 (Mutability::Initial, _) => {}
                 (Mutability::FixedOnceSet, Some(_)) if before.text(field) == Some("") => {
                     changed.0.insert(field, value.clone());

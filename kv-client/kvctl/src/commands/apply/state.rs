@@ -38,6 +38,8 @@ pub(super) struct ClusterState {
     pub(super) nodes: Vec<Node>,
     /// The keyspaces among `objects`.
     pub(super) identities: BTreeMap<ObjectId, KeyspaceIdentity>,
+    /// The keyspaces whose retention of 0 is only the default, which their first consumer group replaces.
+    pub(super) default_retentions: BTreeSet<ObjectId>,
 }
 
 impl Context {
@@ -75,6 +77,7 @@ impl ClusterState {
         let mut protected = BTreeSet::from([(Kind::Role, ADMIN.to_owned())]);
         let mut keyspaces = Names::new();
         let mut identities = BTreeMap::new();
+        let mut default_retentions = BTreeSet::new();
         for setting in &catalog.settings {
             objects.insert((Kind::Setting, setting.name.clone()), Fields([("value", text(&setting.value))].into()));
         }
@@ -95,6 +98,9 @@ impl ClusterState {
             }
             keyspaces.insert(keyspace.keyspace_id, keyspace.name.clone());
             identities.insert(id.clone(), keyspace.identity());
+            if keyspace.has_never_had_retention() {
+                default_retentions.insert(id.clone());
+            }
             objects.insert(id, keyspace_fields(keyspace, tenant_name(keyspace.tenant_id)));
         }
         for role in &catalog.roles {
@@ -110,6 +116,7 @@ impl ClusterState {
         Self {
             objects,
             identities,
+            default_retentions,
             protected,
             erased_tenants: erased.map(|tenant| tenant.name.clone()).collect(),
             nodes: catalog.nodes.clone(),

@@ -100,6 +100,18 @@ fn an_empty_toml_file_is_refused_too() {
 }
 
 #[test]
+fn an_explicit_retention_of_0_replaces_the_default_where_the_cluster_records_it() {
+    let file = "keyspaces: {a: {retention: 0}}";
+    let diff = |feature_level| {
+        let default_retentions = [(super::schema::Kind::Keyspace, "a".to_owned())].into();
+        outcome_in(ClusterState { feature_level, default_retentions, ..ClusterState::default() }, file, file, false)
+    };
+    assert!(diff(26).starts_with("~ keyspace a\n") && diff(26).contains("consumer groups will not"), "{}", diff(26));
+    assert_eq!(diff(25), "");
+    assert_eq!(outcome(file, file, false), "");
+}
+
+#[test]
 fn only_declared_mutable_fields_change() {
     let cluster = "keyspaces: {a: {kind: hash, retention: 1h, audit: all}, b: {}}";
     assert_eq!(outcome(cluster, "keyspaces: {a: {retention: 60m, shards: 9}}", false), "");
