@@ -209,12 +209,9 @@ fn read_heads(
     from: Bytes,
 ) -> Result<Step, DataError> {
     let Some(rest) = KeyRange::new(from, Bytes::new()) else { return Ok(Step { heads: Vec::new(), next: None }) };
-    let mut runs = Runs::new(keyspace);
     let needs_runs = view.may_have_large_rows();
-    let mut visit = |key: &Bytes, work| {
-        let action = runs.visit(key, work);
-        if !needs_runs && matches!(action, ScanAction::Leave) { ScanAction::Take } else { action }
-    };
+    let mut runs = Runs { takes_heads: !needs_runs, ..Runs::new(keyspace) };
+    let mut visit = |key: &Bytes, work| runs.visit(key, work);
     let ScanPage { entries, next, .. } = view.scan_some(&scan_spec(rest, needs_runs), &mut visit)?;
     runs.close(next.clone().unwrap_or_default());
     let view = view.without_recent_writes();
@@ -244,6 +241,8 @@ fn read_heads(
 /// Collects the ranges of consecutive small heads in one step.
 struct Runs {
     keyspace: KeyspaceId,
+    /// All rows are small, so the scan takes the heads at once, and no ranges are collected.
+    takes_heads: bool,
     ranges: Vec<KeyRange>,
     /// The first key of the current run.
     start: Option<Bytes>,
@@ -254,7 +253,7 @@ struct Runs {
 
 impl Runs {
     fn new(keyspace: KeyspaceId) -> Self {
-        Self { keyspace, ranges: Vec::new(), start: None, visited: 0, bytes: 0 }
+        Self { keyspace, takes_heads: false, ranges: Vec::new(), start: None, visited: 0, bytes: 0 }
     }
 
     fn visit(&mut self, encoded: &Bytes, work: ScanWork) -> ScanAction {
@@ -264,6 +263,9 @@ impl Runs {
         self.visited += 1;
         let row_bytes = work.bytes.saturating_sub(std::mem::replace(&mut self.bytes, work.bytes));
         let is_head = encoded.get(SLOT_PREFIX_BYTES..).is_some_and(|key| key < HEADS_END);
+        if is_head && self.takes_heads {
+            return ScanAction::Take;
+        }
         if is_head && row_bytes < LARGE_ROW_BYTES {
             self.start.get_or_insert_with(|| encoded.clone());
             return ScanAction::Leave;
@@ -325,6 +327,16 @@ mod tests {
         };
         assert_eq!([interval(1, false), interval(60, false), interval(1000, false)], [15, 660, 4600]);
         assert_eq!(interval(60, true), 60);
+    }
+
+    #[test]
+    fn a_scan_that_takes_the_heads_collects_no_runs() {
+        let keyspace = KeyspaceId(7);
+        let key = |slot, key: &[u8]| keys::encode_at(keyspace, Slot::new(slot), key);
+        let mut runs = Runs { takes_heads: true, ..Runs::new(keyspace) };
+        assert_eq!(runs.visit(&key(1, b"a"), ScanWork::default()), ScanAction::Take);
+        assert_eq!(runs.visit(&key(1, b"\xffp"), ScanWork::default()), ScanAction::Skip(key(2, b"")));
+        assert!(runs.ranges.is_empty());
     }
 
     #[test]
