@@ -10,8 +10,8 @@ use clap::Subcommand;
 use kv_client::Admin;
 use kv_client::latest::Latest;
 use kv_proto::pb::admin::v1::{
-    Action, AddLearnerRequest, ChangeVotersRequest, MergeShardsRequest, MoveReplicaRequest, PromoteLearnerRequest,
-    RemoveReplicaRequest, ShardListing, SplitShardRequest, TransferLeaderRequest,
+    Action, AddLearnerRequest, ChangeVotersRequest, GetNodeStatusRequest, MergeShardsRequest, MoveReplicaRequest,
+    PromoteLearnerRequest, RemoveReplicaRequest, ShardListing, SplitShardRequest, TransferLeaderRequest,
 };
 use kv_view::human;
 use kv_view::shards::{kinds, leader_of};
@@ -262,9 +262,12 @@ impl Context {
 
     /// Returns a note if the target of a move reports that it is out of service. A failed check returns none.
     async fn describe_sick_target(&self, node: u64) -> Option<String> {
-        let members = tokio::time::timeout(TARGET_CHECK_TIMEOUT, self.members()).await.ok()?.ok()?;
-        let status =
-            members.iter().filter_map(|member| member.status.as_ref()).find(|status| status.node_id == node)?;
+        let ask = async {
+            let target = self.catalog().await.ok()?.nodes.into_iter().find(|known| known.node_id == node)?;
+            let request = GetNodeStatusRequest { brief: true, without_sizes: true };
+            self.admin().only(&target.address).get_node_status(request).await.ok()?.status
+        };
+        let status = tokio::time::timeout(TARGET_CHECK_TIMEOUT, ask).await.ok()??;
         let cause = status.unfitness?.cause();
         cause.is_out_of_service().then(|| {
             format!("node {node} is sick: {}. The move waits until it recovers; see kvctl doctor", cause.description())
