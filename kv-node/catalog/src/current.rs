@@ -373,11 +373,15 @@ mod tests {
     }
 
     /// Blocks each write until the sender sends or is dropped.
-    struct HungDisk(parking_lot::Mutex<std::sync::mpsc::Receiver<()>>);
+    struct HungDisk {
+        hung: parking_lot::Mutex<std::sync::mpsc::Receiver<()>>,
+        write_began: tokio::sync::Notify,
+    }
 
     impl CatalogCipher for HungDisk {
         fn prepare(&self, _: &Catalog) -> io::Result<()> {
-            let _ = self.0.lock().recv();
+            self.write_began.notify_one();
+            let _ = self.hung.lock().recv();
             Ok(())
         }
 
@@ -395,9 +399,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("catalog.bin");
         let (recover, hung) = std::sync::mpsc::sync_channel(0);
-        let current = CurrentCatalog::open_with(file.clone().into(), false, Arc::new(HungDisk(hung.into()))).unwrap();
+        let disk = Arc::new(HungDisk { hung: hung.into(), write_began: tokio::sync::Notify::new() });
+        let current = CurrentCatalog::open_with(file.clone().into(), false, disk.clone()).unwrap();
         let detect = async {
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+            disk.write_began.notified().await;
             assert_eq!(current.load().version(), 0, "a disk that is only slow delays the view");
             current.set_disk_hung(true);
         };
