@@ -111,7 +111,7 @@ impl Member {
     /// Reports an error to the application, unless the error is transient.
     pub(super) fn report(&self, source: Option<u16>, error: Error) {
         if !is_retried_silently(&error) {
-            self.ready.put(source, Err(explain_position(&self.name, error)));
+            self.ready.put(source, Err(error));
         }
     }
 
@@ -180,20 +180,6 @@ pub(super) fn watch_part(scope: &Arc<Scope>, definition: &Definition, part: u16)
     Ok(Watch::new(scope).prefix(definition.prefix.clone()).slots(slots))
 }
 
-/// Rewords a node's refusal of a group's stored position, which names a field that the application has never set.
-fn explain_position(name: &str, mut error: Error) -> Error {
-    if let Error::Service { error: ServiceError::Invalid { violations }, .. } = &mut error {
-        for violation in violations.iter_mut().filter(|violation| violation.field == "start.after") {
-            violation.field = format!("consumer {name:?}");
-            violation.description = format!(
-                "its stored position does not fit this keyspace, as after a restore: run `kvctl consumer reset {name}` \
-                 for this keyspace, then read the keys"
-            );
-        }
-    }
-    error
-}
-
 /// Returns whether an error is retried without reporting it to the application.
 fn is_retried_silently(error: &Error) -> bool {
     let was_missed = |error: &ServiceError| matches!(error, ServiceError::NotFound { what, .. } if what == CLAIM);
@@ -203,17 +189,6 @@ fn is_retried_silently(error: &Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_refused_position_is_reported_for_the_group_and_with_the_remedy() {
-        let reported = |field: &str| {
-            let refusal = kv_proto::errors::ServiceError::invalid(field, "is wrong");
-            explain_position("mails", Error::foreseen(refusal)).to_string()
-        };
-        let text = reported("start.after");
-        assert!(text.contains("kvctl consumer reset mails") && !text.contains("start.after"), "{text}");
-        assert!(reported("key").contains("key: is wrong"));
-    }
 
     #[test]
     fn each_part_has_one_member_and_parts_are_spread_evenly() {
