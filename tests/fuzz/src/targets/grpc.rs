@@ -1,25 +1,26 @@
-//! The formats inside gRPC besides protobuf: compressed messages, the fields of requests, errors, cursors, positions
-//! and keys.
+//! The formats inside gRPC besides protobuf: compressed messages, the fields of requests, errors, cursors, positions,
+//! keys and counters.
 
 use std::convert::Infallible;
 
 use axum::body::{Body, to_bytes};
 use bytes::Bytes;
-use kv_client::WatchPosition;
+use kv_client::{KeyPart, WatchPosition, split_key};
 use kv_memory::Account;
 use kv_net::compression::{Compression, Compressor, Encoding};
 use kv_node::listen::grpc::decompress_request;
 use kv_node::requests::scan::cursor::{self, Fingerprint};
-use kv_node::requests::{self, validate};
+use kv_node::requests::{self, counters, validate};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::KeyspaceId;
 use kv_proto::keys::{self, Layout};
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::{self as pb, write_operation};
+use kv_raft::command::Sums;
 use prost::Message as _;
 
-use crate::support::{Seeds, block_on, fields, join, texts};
+use crate::support::{Seeds, block_on, fields, join, text, texts};
 use crate::target::{Parser, Target};
 
 pub(super) const TARGET: Target = Target {
@@ -32,6 +33,8 @@ pub(super) const TARGET: Target = Target {
         Parser { check: position, seeds: position_seeds },
         Parser { check: scan_cursor, seeds: || vec![cursor::encode(FINGERPRINT, b"key").into()] },
         Parser { check: key_pair, seeds: || texts(&["a{tag}b¦a"]) },
+        Parser { check: ordered_key, seeds: || texts(&["by-user/a%2Fb%7b/00000000000000000042", "%C3%A9//{a}"]) },
+        Parser { check: counter, seeds: || texts(&["0", "-12", "9223372036854775807"]) },
     ],
     words: "NOT_LEADER STALE_ROUTE OVERLOADED type.googleapis.com/google.rpc.RetryInfo",
 };
@@ -131,4 +134,22 @@ fn key_pair(input: &[u8]) -> Option<()> {
     assert_eq!(encode(key).cmp(&encode(other)), key.cmp(other));
     assert!(keys::prefix_end(key).is_none_or(|end| [key, other].concat() < end));
     Some(())
+}
+
+/// The parts of a client's ordered key survive a round trip.
+fn ordered_key(input: &[u8]) -> Option<()> {
+    let parts = split_key(input).ok()?;
+    let strings: Vec<KeyPart<'_>> = parts.iter().map(KeyPart::from).collect();
+    assert_eq!(split_key(kv_client::key(&strings).unwrap()).unwrap(), parts);
+    Some(())
+}
+
+/// A value is a counter exactly if it is an integer in the form that an add writes.
+fn counter(input: &[u8]) -> Option<()> {
+    let increment = Request::Increment(pb::IncrementRequest::default());
+    let values = counters::values(&increment, &Sums::from_iter([(0_u32, input)]), None).ok();
+    let number = text(input).and_then(|digits| digits.parse::<i64>().ok());
+    let canonical = number.filter(|number| number.to_string().as_bytes() == input);
+    assert_eq!(values, canonical.map(|number| vec![number]));
+    values.map(drop)
 }

@@ -1,6 +1,7 @@
 //! kvctl's text formats: lines of the shell, of batches and of transactions, values of options, and imported files.
 
 use clap::Parser as _;
+use kv_proto::pin_id;
 use kv_view::text::{put_json, show};
 use kvctl::fuzzing::{Import, batch_write, is_lifetime, is_transaction_step, shell_words};
 
@@ -30,6 +31,11 @@ pub(super) const TARGET: Target = Target {
             check: |input| import("--format=jsonl --key-column=id --from-line=2", input),
             seeds: || texts(&["\n{\"id\":1}"]),
         },
+        Parser {
+            check: resume_token,
+            seeds: || texts(&["9f86d081.3.1a2b.1.1001.00000000000000ff", "1.3..32..0123456789abcdef"]),
+        },
+        Parser { check: pin, seeds: || texts(&["pin-3f9c01d27a6e84b5"]) },
     ],
     words: r"``` \u{ \x exists absent persist months years ns value_base64",
 };
@@ -72,6 +78,25 @@ fn option(input: &[u8]) -> Option<()> {
         value.parse::<kv_proto::ids::LeaseId>().is_ok(),
     ];
     accepted.contains(&true).then_some(())
+}
+
+/// A token reads back as it is printed.
+fn resume_token(input: &[u8]) -> Option<()> {
+    let reprint = |token: &str| {
+        let option = format!("--resume-token={token}");
+        Import::try_parse_from(["import", "-", option.as_str()]).ok()?.resume_token()
+    };
+    let printed = reprint(text(input)?)?;
+    assert_eq!(reprint(&printed), Some(printed));
+    Some(())
+}
+
+/// A pin id reads back as it is printed, and is never 0, which stands for no pin.
+fn pin(input: &[u8]) -> Option<()> {
+    let id = pin_id::parse(text(input)?).ok()?;
+    assert_ne!(id, 0);
+    assert_eq!(pin_id::parse(&pin_id::format(id)), Ok(id));
+    Some(())
 }
 
 /// Records come in the order of their lines, which `--from-line` relies on, and these lines exist.

@@ -15,6 +15,11 @@ pub struct Import {
 }
 
 impl Import {
+    /// Returns the value of `--resume-token` as a hint prints it.
+    pub fn resume_token(&self) -> Option<String> {
+        self.args.resume_token.as_ref().map(ToString::to_string)
+    }
+
     /// Returns the line, key and value of each valid record, or `None` if the whole file is refused.
     pub async fn records(&self) -> Option<Vec<(u64, Bytes, Bytes)>> {
         let args = self.args.clone();
