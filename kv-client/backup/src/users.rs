@@ -14,7 +14,8 @@ use bytes::Bytes;
 use kv_client::latest::Latest;
 use kv_client::latest::access::{
     CreateKeyRequest, DeleteKeyRequest, ExportUsersRequest, Grant, ListRolesRequest, ListTenantsRequest,
-    ListUsersRequest, NamedGrant, Role, SaveRoleRequest, SaveUserRequest, Tenant, UpdateKeyRequest, User,
+    ListUsersRequest, NamedGrant, Role, SaveRoleRequest, SaveRoleResponse, SaveUserRequest, Tenant, UpdateKeyRequest,
+    User,
 };
 use kv_client::latest::admin::{Keyspace, KeyspaceState, ListKeyspacesRequest};
 use kv_client::{Admin, Client};
@@ -151,7 +152,8 @@ impl Users {
                 continue;
             }
             let request = if known.is_some() { tenant.update_request() } else { tenant.create_request() };
-            admin.save_tenant(request).await.doing(|| format!("restore tenant {}", tenant.name))?;
+            let saved = catalog_edits::create(|| admin.save_tenant(request.clone())).await;
+            saved.doing(|| format!("restore tenant {}", tenant.name))?;
         }
         Ok(())
     }
@@ -182,10 +184,11 @@ impl Users {
             let (add, lost) = named(&role.grants, &names);
             let lost = lost.into_iter().map(|id| (role.name.clone(), keyspace_name(&self.keyspaces, id)));
             result.without.extend(lost);
-            let now = now.iter().map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone())).collect();
+            let now: BTreeMap<_, _> =
+                now.iter().map(|keyspace| (keyspace.keyspace_id, keyspace.name.clone())).collect();
             let remove = known.map(|known| named(&known.grants, &now).0).unwrap_or_default();
             let request = SaveRoleRequest { name: role.name.clone(), create: known.is_none(), add, remove };
-            let saved = catalog_edits::create(|| admin.save_role(request.clone())).await;
+            let saved = save_role(|request| admin.save_role(request), request, &now).await;
             saved.doing(|| format!("restore role {}", role.name))?;
             result.roles.push(role.name.clone());
         }
@@ -257,6 +260,24 @@ impl Users {
     }
 }
 
+/// Creates a role or replaces its grants. The cluster refuses to remove a grant twice, so after a lost response the
+/// grants to remove are read again. `names` has the current names of the keyspaces.
+async fn save_role<F: Future<Output = kv_client::Result<SaveRoleResponse>>>(
+    send: impl Fn(SaveRoleRequest) -> F,
+    request: SaveRoleRequest,
+    names: &BTreeMap<u32, String>,
+) -> kv_client::Result<()> {
+    let saved = catalog_edits::create(|| send(request.clone())).await;
+    if request.remove.is_empty() || !saved.as_ref().is_err_and(catalog_edits::is_refused_repeat) {
+        return saved.map(drop);
+    }
+    // An empty edit returns the role from the catalog's leader. A list may lag.
+    let unchanged = SaveRoleRequest { name: request.name.clone(), ..SaveRoleRequest::default() };
+    let current = catalog_edits::update(|| send(unchanged.clone())).await?.role.unwrap_or_default();
+    let request = SaveRoleRequest { remove: named(&current.grants, names).0, ..request };
+    catalog_edits::update(|| send(request.clone())).await.map(drop)
+}
+
 async fn roles(admin: &Admin<Latest>) -> Result<Vec<Role>> {
     let mut roles = admin.list_roles(ListRolesRequest {}).await.doing(|| "read roles".to_owned())?.roles;
     roles.retain(|role| role.name != ADMIN);
@@ -302,10 +323,38 @@ fn named(grants: &[Grant], names: &BTreeMap<u32, String>) -> (Vec<NamedGrant>, B
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+
+    use kv_client::{Outcome, ServiceError};
+
     use super::*;
 
     fn keyspace(keyspace_id: u32, name: &str) -> Keyspace {
         Keyspace { keyspace_id, name: name.into(), ..Keyspace::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_grants_of_a_role_are_replaced_although_a_response_is_lost() {
+        let grants = |prefix: &'static str| vec![Grant { verbs: vec![1], keyspace_id: 0, prefix: prefix.into() }];
+        let names = BTreeMap::new();
+        let old = named(&grants("old/"), &names).0;
+        let new = named(&grants("new/"), &names).0;
+        let sent = RefCell::new(Vec::new());
+        let send = |request: SaveRoleRequest| {
+            let result = if request.remove == old {
+                let outcome = if sent.borrow().is_empty() { Outcome::Unknown } else { Outcome::NotApplied };
+                let error = ServiceError::Refused { why: "no such grant".to_owned(), force: String::new() };
+                Err(kv_client::Error::Service { error, outcome, attempts: 1 })
+            } else {
+                let role = Some(Role { grants: grants("new/"), ..Role::default() });
+                Ok(SaveRoleResponse { role, ..SaveRoleResponse::default() })
+            };
+            sent.borrow_mut().push(request);
+            std::future::ready(result)
+        };
+        let request = SaveRoleRequest { name: "app".into(), create: false, add: new.clone(), remove: old.clone() };
+        assert_eq!(save_role(send, request.clone(), &names).await, Ok(()));
+        assert_eq!(sent.take().pop(), Some(SaveRoleRequest { remove: new, ..request }));
     }
 
     #[test]
