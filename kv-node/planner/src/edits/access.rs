@@ -162,7 +162,9 @@ pub fn create_key(records: &Records, request: &CreateKeyRequest, now_ms: u64) ->
     if request.note.len() > NOTE_BYTES_MAX {
         return Err(ServiceError::invalid("note", format!("is longer than {NOTE_BYTES_MAX} bytes")));
     }
-    if user.keys.len() >= KEYS_MAX {
+    // The key exists already if the request is a retry after a lost response.
+    let is_new = !user.keys.iter().any(|known| known.key_id == request.key_id);
+    if is_new && user.keys.len() >= KEYS_MAX {
         return Err(refused(format!("user {:?} has the maximum of {KEYS_MAX} API keys: delete one", user.name)));
     }
     let expires_ms = match request.valid_seconds {
@@ -177,8 +179,7 @@ pub fn create_key(records: &Records, request: &CreateKeyRequest, now_ms: u64) ->
         expires_ms,
         operations_per_second: request.operations_per_second,
     };
-    // The key exists already if the request is a retry after a lost response.
-    if !user.keys.iter().any(|known| known.key_id == key.key_id) {
+    if is_new {
         user.keys.push(key.clone());
     }
     let mut change = Change::default();
@@ -421,6 +422,19 @@ mod tests {
             let request = SaveRoleRequest { name: "app".into(), add: vec![wrong], ..SaveRoleRequest::default() };
             assert!(save_role(&records, &request).is_err());
         }
+    }
+
+    #[test]
+    fn the_creation_of_the_last_key_that_fits_can_be_repeated() {
+        let mut records = records(ACCESS);
+        records = save_user(&records, &create("ann", &[])).unwrap().0.applied_to(&records, Timestamp(2));
+        let key = |id: usize| CreateKeyRequest { user: "ann".into(), key_id: id.to_string(), ..Default::default() };
+        for id in 1..=KEYS_MAX {
+            let (change, _) = create_key(&records, &key(id), 0).unwrap();
+            records = change.applied_to(&records, Timestamp(records.version + 1));
+        }
+        assert!(create_key(&records, &key(KEYS_MAX), 0).is_ok());
+        assert!(create_key(&records, &key(KEYS_MAX + 1), 0).is_err());
     }
 
     #[test]
