@@ -196,6 +196,9 @@ pub const PEER_STREAMS: u32 = 32;
 /// One command may delete many keys of a Redis database, and keep its other rows.
 pub const REDIS_FLUSH: u32 = 33;
 
+/// Every node records a retention that an operator has set to 0, also if it was 0 by default.
+pub const EXPLICIT_RETENTIONS: u32 = 33;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -209,7 +212,7 @@ const _: () = assert!(LEASE_OWNERS <= NEWEST && DISK_USAGE <= NEWEST);
 const _: () = assert!(SNAPSHOT_FIELDS <= NEWEST && EXPIRY <= NEWEST && TRANSACTIONS <= NEWEST && ACCESS <= NEWEST);
 const _: () = assert!(SPLITS <= NEWEST && LEASES <= NEWEST && SCHEDULES <= NEWEST && SETTINGS <= NEWEST);
 const _: () = assert!(REDIS <= NEWEST && ETCD <= USER_ETCD_KEYSPACES && USER_ETCD_KEYSPACES <= NEWEST);
-const _: () = assert!(LINEAGE <= NEWEST && MERGED_JOURNALS <= NEWEST);
+const _: () = assert!(LINEAGE <= NEWEST && MERGED_JOURNALS <= NEWEST && EXPLICIT_RETENTIONS <= NEWEST);
 const _: () = assert!(STAGED_TRANSACTIONS <= LARGE_REDIS && LARGE_REDIS <= NEWEST);
 const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST && ENCRYPTION_AT_REST <= NEWEST);
 const _: () = assert!(KEPT_TENANT_KEYS <= NEWEST && LIVE_LIMITS <= NEWEST);

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use kv_client::latest::access::Verb;
+use kv_proto::levels::EXPLICIT_RETENTIONS;
 
 use super::change::{Action, Change};
 use super::effects::{self, location};
@@ -22,9 +23,6 @@ const SCHEDULES_MAX: usize = 16;
 
 /// Resetting this setting decrypts the cluster, which a file must not cause by omission.
 const UNPRUNED_SETTING: &str = "encrypt_at_rest";
-
-/// Nodes that support only lower feature levels do not record an explicit retention of 0.
-const EXPLICIT_RETENTION_LEVEL: u32 = 26;
 
 /// Returns the changes in execution order. They must not be executed if any problem was added.
 pub(super) fn plan(manifest: &Manifest, state: &ClusterState, prune: bool, problems: &mut Vec<Problem>) -> Vec<Change> {
@@ -120,7 +118,7 @@ impl Planner<'_> {
         for (&field, value) in &declared.0 {
             // An explicit 0 differs from the default, because consumer groups leave it as it is.
             let is_default = field == "retention"
-                && self.state.feature_level >= EXPLICIT_RETENTION_LEVEL
+                && self.state.feature_level >= EXPLICIT_RETENTIONS
                 && self.state.default_retentions.contains(id);
             match (id.0.mutability(field), before.0.get(field)) {
                 (_, Some(current)) if current == value && !is_default => {}

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use kv_proto::levels::EXPLICIT_RETENTIONS;
+
 use super::manifest::Manifest;
 use super::plan::plan;
 use super::state::ClusterState;
@@ -106,8 +108,9 @@ fn an_explicit_retention_of_0_replaces_the_default_where_the_cluster_records_it(
         let default_retentions = [(super::schema::Kind::Keyspace, "a".to_owned())].into();
         outcome_in(ClusterState { feature_level, default_retentions, ..ClusterState::default() }, file, file, false)
     };
-    assert!(diff(26).starts_with("~ keyspace a\n") && diff(26).contains("consumer groups will not"), "{}", diff(26));
-    assert_eq!(diff(25), "");
+    let planned = diff(EXPLICIT_RETENTIONS);
+    assert!(planned.starts_with("~ keyspace a\n") && planned.contains("consumer groups will not"), "{planned}");
+    assert_eq!(diff(EXPLICIT_RETENTIONS - 1), "");
     assert_eq!(outcome(file, file, false), "");
 }
 
