@@ -262,12 +262,24 @@ impl Context {
 
     /// Returns a note if the target of a move reports that it is out of service. A failed check returns none.
     async fn describe_sick_target(&self, node: u64) -> Option<String> {
-        let ask = async {
+        let direct = async {
             let target = self.catalog().await.ok()?.nodes.into_iter().find(|known| known.node_id == node)?;
             let request = GetNodeStatusRequest { brief: true, without_sizes: true };
             self.admin().only(&target.address).get_node_status(request).await.ok()?.status
         };
-        let status = tokio::time::timeout(TARGET_CHECK_TIMEOUT, ask).await.ok()??;
+        // Behind a load balancer only the list reaches the target, but the list waits for the slowest node.
+        let listed = async {
+            let members = self.members().await.ok()?;
+            members.into_iter().filter_map(|member| member.status).find(|status| status.node_id == node)
+        };
+        let first = async {
+            tokio::select! {
+                Some(status) = direct => Some(status),
+                Some(status) = listed => Some(status),
+                else => None,
+            }
+        };
+        let status = tokio::time::timeout(TARGET_CHECK_TIMEOUT, first).await.ok()??;
         let cause = status.unfitness?.cause();
         cause.is_out_of_service().then(|| {
             format!("node {node} is sick: {}. The move waits until it recovers; see kvctl doctor", cause.description())
