@@ -37,7 +37,7 @@ pub const TOO_LONG: CommandError = error("ERR string exceeds maximum allowed siz
 
 /// The start of the error for a write to a standby or to a full disk.
 pub const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
-/// The start of the error for a row that could not be read. Nodes of all releases recognise the refusal by this text.
+/// The start of the error for a row that could not be read. Nodes of earlier releases send only this part.
 pub(crate) const UNREADABLE: &str = "LOADING a shard that holds some of these keys is not responding";
 pub(crate) const TORN: &str = "TRYAGAIN the value changes faster than it can be read, or its pages are missing";
 pub(crate) const NOT_ADMITTED: &str =
