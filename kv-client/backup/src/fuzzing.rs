@@ -9,6 +9,7 @@ use crate::part::{self, Entry, Footer, Part, PartWriter};
 use crate::plan::Plan;
 pub use crate::s3::fuzzing::{error_message, issued_credentials};
 use crate::s3_settings::S3Settings;
+use crate::segment::{Note, SegmentName};
 
 const NAME: &str = "file";
 
@@ -38,6 +39,13 @@ pub fn read_manifest(file: &Bytes) -> Option<(Manifest, KeyCounts)> {
 /// Returns whether the file is the plan of an unfinished backup.
 pub fn is_plan(file: &Bytes) -> bool {
     from_file::<Plan>(NAME, file).is_ok()
+}
+
+/// Parses the path of a segment's file or of a note, and prints it again.
+pub fn reprint_archive_path(path: &str) -> Option<String> {
+    let (directory, _) = path.rsplit_once('/')?;
+    let segment = SegmentName::parse(path).map(|(name, number)| name.path(directory, number));
+    segment.or_else(|| Note::parse(path).map(|note| note.path(directory)))
 }
 
 /// Reads S3 settings from variables and from the text of both AWS files, without I/O. Returns the endpoint.

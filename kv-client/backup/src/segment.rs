@@ -103,10 +103,13 @@ impl Note {
         format!("{directory}/{NOTE}{:020}-{:020}{suffix}", self.after.0, self.complete_after.0)
     }
 
+    /// Parses the result of [`Self::path`]. Returns `None` for any other file, which `prune` must not delete.
     pub(crate) fn parse(path: &str) -> Option<Self> {
-        let (after, rest) = path.rsplit_once('/')?.1.strip_prefix(NOTE)?.split_once('-')?;
+        let (directory, file_name) = path.rsplit_once('/')?;
+        let (after, rest) = file_name.strip_prefix(NOTE)?.split_once('-')?;
         let complete_after = Timestamp(rest.trim_end_matches(ASSUMED).parse().ok()?);
-        Some(Self { after: Timestamp(after.parse().ok()?), complete_after, is_assumed: rest.ends_with(ASSUMED) })
+        let note = Self { after: Timestamp(after.parse().ok()?), complete_after, is_assumed: rest.ends_with(ASSUMED) };
+        (note.path(directory) == path).then_some(note)
     }
 }
 
@@ -260,5 +263,8 @@ mod tests {
         }
         let note = Note { after: Timestamp(5), complete_after: Timestamp(7), is_assumed: true };
         assert_eq!((Note::parse(&note.path("a")), SegmentName::parse(&note.path("a"))), (Some(note), None));
+        for other in ["a/note-2027-01".to_owned(), format!("{}{ASSUMED}", note.path("a"))] {
+            assert_eq!(Note::parse(&other), None, "{other}");
+        }
     }
 }

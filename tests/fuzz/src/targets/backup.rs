@@ -1,13 +1,13 @@
-//! Backup files: parts and archive segments, plain and encrypted, and manifests and plans.
+//! Backup files: parts and archive segments, plain and encrypted, manifests and plans, and the names in an archive.
 
 use bytes::{BufMut as _, Bytes};
-use kv_backup::fuzzing::{is_plan, read_footer, read_manifest, read_part, write_part};
+use kv_backup::fuzzing::{is_plan, read_footer, read_manifest, read_part, reprint_archive_path, write_part};
 use kv_backup::manifest::{KeyspaceBackup, PartListing};
 use kv_backup::part::{Entry, Footer};
 use prost::Message as _;
 use serde_json::json;
 
-use crate::support::{KEY, SEPARATOR, Seeds, split, text};
+use crate::support::{KEY, SEPARATOR, Seeds, split, text, texts};
 use crate::target::{Parser, Target};
 
 pub(super) const TARGET: Target = Target {
@@ -16,6 +16,7 @@ pub(super) const TARGET: Target = Target {
         Parser { check: part, seeds: part_seeds },
         Parser { check: frames, seeds: || part_seeds().iter().map(|file| without_framing(file)).collect() },
         Parser { check: document, seeds: document_seeds },
+        Parser { check: archive_path, seeds: archive_path_seeds },
     ],
     words: "null base users sealed_for backup_key_id is_incremental position since",
 };
@@ -103,4 +104,21 @@ fn document_seeds() -> Seeds {
         "keyspaces": [{"name": "a", "keyspace_id": 2, "settings": {}, "ranges": [["", ""]], "bytes": 1}],
     });
     vec![manifest.to_string().into(), plan.to_string().into()]
+}
+
+/// Only the paths that an archiver or `prune` writes are accepted as segments and notes.
+fn archive_path(input: &[u8]) -> Option<()> {
+    let path = text(input)?;
+    assert_eq!(reprint_archive_path(path)?, path);
+    Some(())
+}
+
+fn archive_path_seeds() -> Seeds {
+    texts(&[
+        "archive/c/2/00117824909432193024-7d01ac35-12-65536-1f0c93ab-0001",
+        "a/00000000000000000010-000000cd-0-0-plain-0000",
+        "a/00000000000000000010-000000cd-0002",
+        "a/note-00000000000000000000-00000000000000000007",
+        "a/note-00000000000000000005-00000000000000000007-assumed",
+    ])
 }
