@@ -7,7 +7,7 @@
 //!
 //! Not here: the searches (kv-node, `redis::sweep`, `redis::head_search` and `consumers::search`).
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kv_proto::ids::FIRST_PART_SUFFIX;
 use kv_proto::keys::SLOT_PREFIX_BYTES;
@@ -16,7 +16,7 @@ use kv_proto::redis_rows::{Sort, TYPED};
 use super::write_buffer::LatestRow;
 use super::{keys, rows};
 
-/// For each kind of row, a number that changes whenever a replica writes such a row, and may change at other times.
+/// For each kind of Redis row, a number that changes whenever a replica writes such a row, and may change at other times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SearchedRowVersions {
     /// Puts and deletions of garbage rows.
@@ -25,8 +25,6 @@ pub struct SearchedRowVersions {
     pub owners: u64,
     /// Puts of heads that are not plain strings. It does not cover encrypted values.
     pub typed_heads: u64,
-    /// Puts and deletions of the first position of a consumer group.
-    pub consumer_positions: u64,
 }
 
 /// The kinds of rows that one chunk writes.
@@ -41,19 +39,6 @@ pub(crate) struct WrittenKinds {
 impl WrittenKinds {
     /// Stands for a change that does not name its keys.
     pub(crate) const ALL: Self = Self { garbage: true, owners: true, typed_heads: true, consumer_positions: true };
-
-    /// Classifies rows. The kinds of Redis rows mean nothing outside a Redis database.
-    pub(crate) fn of(written: &[LatestRow]) -> Self {
-        let mut kinds = Self::default();
-        for row in written {
-            let key = row.key().get(keys::ID_BYTES + SLOT_PREFIX_BYTES..).unwrap_or_default();
-            kinds.garbage |= Sort::Garbage.matches(key);
-            kinds.owners |= Sort::Owner.matches(key);
-            kinds.typed_heads |= row.row().is_some_and(may_be_typed);
-            kinds.consumer_positions |= row.key().ends_with(FIRST_PART_SUFFIX.as_bytes());
-        }
-        kinds
-    }
 }
 
 fn may_be_typed(row: &[u8]) -> bool {
@@ -67,13 +52,32 @@ pub(crate) struct SearchedRows {
     owners: AtomicU64,
     typed_heads: AtomicU64,
     consumer_positions: AtomicU64,
+    /// Whether a search has asked for the versions of Redis rows. Until then, as in other keyspaces, every chunk changes
+    /// them, which saves classifying its rows.
+    has_redis_searches: AtomicBool,
 }
 
 impl SearchedRows {
     pub(super) fn new() -> Self {
         let first = rand::random();
         let [garbage, owners, typed_heads, consumer_positions] = [first; 4].map(AtomicU64::new);
-        Self { garbage, owners, typed_heads, consumer_positions }
+        Self { garbage, owners, typed_heads, consumer_positions, has_redis_searches: AtomicBool::new(false) }
+    }
+
+    /// Classifies the rows of a chunk.
+    pub(crate) fn kinds_of(&self, written: &[LatestRow]) -> WrittenKinds {
+        let consumer_positions = written.iter().any(|row| row.key().ends_with(FIRST_PART_SUFFIX.as_bytes()));
+        if !self.has_redis_searches.load(Ordering::Relaxed) {
+            return WrittenKinds { consumer_positions, ..WrittenKinds::ALL };
+        }
+        let mut kinds = WrittenKinds { consumer_positions, ..WrittenKinds::default() };
+        for row in written {
+            let key = row.key().get(keys::ID_BYTES + SLOT_PREFIX_BYTES..).unwrap_or_default();
+            kinds.garbage |= Sort::Garbage.matches(key);
+            kinds.owners |= Sort::Owner.matches(key);
+            kinds.typed_heads |= row.row().is_some_and(may_be_typed);
+        }
+        kinds
     }
 
     /// Call it after the rows have become readable.
@@ -91,11 +95,37 @@ impl SearchedRows {
     }
 
     pub(crate) fn versions(&self) -> SearchedRowVersions {
+        self.has_redis_searches.store(true, Ordering::Relaxed);
         SearchedRowVersions {
             garbage: self.garbage.load(Ordering::Acquire),
             owners: self.owners.load(Ordering::Acquire),
             typed_heads: self.typed_heads.load(Ordering::Acquire),
-            consumer_positions: self.consumer_positions.load(Ordering::Acquire),
         }
+    }
+
+    /// Returns the version of the puts and deletions of consumer groups' first positions.
+    pub(crate) fn consumer_positions(&self) -> u64 {
+        self.consumer_positions.load(Ordering::Acquire)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::ids::ExtentId;
+    use kv_proto::timestamp::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn a_chunk_that_was_not_classified_changes_the_versions_of_the_first_search() {
+        let rows = SearchedRows::new();
+        let chunk = [LatestRow::deleted(ExtentId(1), b"a plain key", Timestamp(1))];
+        let unclassified = rows.kinds_of(&chunk);
+        let first = rows.versions();
+        rows.record(rows.kinds_of(&chunk));
+        assert_eq!(rows.versions(), first);
+        rows.record(unclassified);
+        let SearchedRowVersions { garbage, owners, typed_heads } = rows.versions();
+        assert!(garbage != first.garbage && owners != first.owners && typed_heads != first.typed_heads);
     }
 }

@@ -432,10 +432,16 @@ impl Replica {
         self.context.data.replica_state(self.shard).map_or(Timestamp(0), |held| held.last_commit())
     }
 
-    /// Returns the versions of the rows that background searches look for, or 0 if the replica was destroyed.
+    /// Returns the versions of the Redis rows that background searches look for, or 0 if the replica was destroyed.
     #[must_use]
     pub fn searched_row_versions(&self) -> SearchedRowVersions {
         self.context.data.replica_state(self.shard).map(|held| held.searched_rows.versions()).unwrap_or_default()
+    }
+
+    /// Like [`Self::searched_row_versions`], for the first positions of consumer groups.
+    #[must_use]
+    pub fn consumer_positions_version(&self) -> u64 {
+        self.context.data.replica_state(self.shard).map_or(0, |held| held.searched_rows.consumer_positions())
     }
 
     pub(super) fn view(&self) -> Result<ReadView, ReadError> {

@@ -403,8 +403,11 @@ impl Core {
         let watch_position = progress.watch_position();
         let (revisions, mut deleted_ranges) = etcd.map(EtcdWriter::into_results).unwrap_or_default();
         let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends, commits_staged, revisions));
-        let written_kinds =
-            if deleted_ranges.is_empty() { WrittenKinds::of(&changed.latest) } else { WrittenKinds::ALL };
+        let written_kinds = if deleted_ranges.is_empty() {
+            replica_state.searched_rows.kinds_of(&changed.latest)
+        } else {
+            WrittenKinds::ALL
+        };
         let absences = replica_state.absences.lock();
         absences.forget(store.absences(), changed.put_keys().chain(deleted_keys));
         if deleted_ranges.is_empty() {

@@ -128,7 +128,7 @@ pub(super) async fn run(shared: &NodeShared, found: watch::Sender<BTreeSet<Group
                 found: GroupNames::default(),
             });
             let commit = replica.last_commit();
-            let covered = Some((replica.searched_row_versions().consumer_positions, shard.range.clone()));
+            let covered = Some((replica.consumer_positions_version(), shard.range.clone()));
             let quiet_for = Duration::from_millis(now_ms().saturating_sub(commit.millis()));
             let is_due =
                 quiet_for >= QUIET_PERIOD.min(shared.started.elapsed()) || search.at.elapsed() >= BUSY_INTERVAL;

@@ -190,6 +190,8 @@ async fn only_the_rows_that_a_background_search_looks_for_change_its_version() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = newest_replica(dir.path(), Duration::ZERO);
     let versions = || engine.replica_state(SHARD).unwrap().searched_rows.versions();
+    let positions = || engine.replica_state(SHARD).unwrap().searched_rows.consumer_positions();
+    let old_positions = positions();
     let head = redis_row(0, b"a");
     let [garbage, owner, answers] = [Sort::Garbage, Sort::Owner, Sort::Answers].map(|sort| internal_row(0, sort, 0));
     let writes = [
@@ -207,9 +209,8 @@ async fn only_the_rows_that_a_background_search_looks_for_change_its_version() {
         let new = versions();
         let changed = [new.garbage != old.garbage, new.owners != old.owners, new.typed_heads != old.typed_heads];
         assert_eq!(changed, expected, "entry {index}");
-        assert_eq!(new.consumer_positions, old.consumer_positions);
+        assert_eq!(positions(), old_positions);
     }
-    let old = versions();
     reply_to(&machine, &batch(8, at(8), &[put(&redis_row(0, b"consumer:{mails}:part:0"), b"")]));
-    assert_ne!(versions().consumer_positions, old.consumer_positions);
+    assert_ne!(positions(), old_positions);
 }
