@@ -42,9 +42,8 @@ const END_PREFIX: [u8; 12] = [u8::MAX; 12];
 pub(super) const FIRST_POSITION: Timestamp = Timestamp(1);
 
 const OTHER_CLUSTER: &str = "the position is from another cluster";
-const OTHER_KEYSPACE: &str = "is the position of a watch of other keys: it comes from another keyspace, or from before \
-                              this one was restored or created again. Start a new watch or reset the consumer, then \
-                              read the keys";
+const OTHER_KEYSPACE: &str = "is the position of a watch of other keys, in another keyspace or a deleted one of this name, \
+                              as after a restore: start a new watch or reset the consumer, then read the keys";
 const OTHER_GENERATION: &str = "a shard was recovered by force or the cluster's disks were restored, so changes that the \
                                 watch reported may be lost";
 const TOO_OLD: &str = "the position is older than this keyspace's creation, restore, promotion or recovery";
