@@ -135,6 +135,10 @@ def transfer_leaders(nodes: Sequence[Node], leader: Node) -> None:
     def transfer() -> None:
         for shard in shards(nodes):
             if shard["keyspace"] != "default" and shard["leader_node"] != number:
+                holders = [replica["node"] for replica in shard["replicas"]]
+                # Nodes join in any order, so with more than three, any of them may lack the catalog.
+                if number not in holders:
+                    control(nodes, "shard", "move", str(shard["shard"]), f"--from={holders[-1]}", f"--to={number}")
                 control(nodes, "shard", "transfer-leader", str(shard["shard"]), f"--to={number}")
         assert {shard["leader_node"] for shard in shards(nodes, "redis0")} == {number}
 
