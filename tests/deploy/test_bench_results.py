@@ -249,8 +249,15 @@ class Tables(unittest.TestCase):
         self.assertIn("**Failed:** `backup: no space`", section(failed, True))
         self.assertNotIn("Passed", section(failed, True))
         self.assertRegex(headline({**runs, "large": failed}) or "", r"\*\*failed\*\*")
-        self.assertNotIn("verified", headline({**runs, "large": failed}) or "")
+        self.assertIn("repaired and verified", " ".join((headline(runs) or "").split()))
+        self.assertNotIn("repaired and verified", " ".join((headline({**runs, "large": failed}) or "").split()))
         self.assertEqual(with_derived_rows(failed).rounds(WHOLE_RUN, "failed checks"), [1])
+
+    def test_the_headline_claims_the_hundred_million_keys_unless_their_run_failed(self) -> None:
+        runs = saved()
+        self.assertIn("100,000,000", headline(runs) or "")
+        failed = replace(runs["hundred-million"], failures=["a key is missing"])
+        self.assertNotIn("100,000,000", headline({**runs, "hundred-million": failed}) or "")
 
     def test_the_headline_names_the_large_etcd_store_unless_its_run_failed(self) -> None:
         runs = saved()
