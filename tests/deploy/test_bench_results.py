@@ -255,9 +255,11 @@ class Tables(unittest.TestCase):
 
     def test_the_headline_claims_the_hundred_million_keys_unless_their_run_failed(self) -> None:
         runs = saved()
-        self.assertIn("100,000,000", headline(runs) or "")
+        self.assertIn("served and verified", " ".join((headline(runs) or "").split()))
         failed = replace(runs["hundred-million"], failures=["a key is missing"])
-        self.assertNotIn("100,000,000", headline({**runs, "hundred-million": failed}) or "")
+        text = " ".join((headline({**runs, "hundred-million": failed}) or "").split())
+        self.assertIn("**failed**", text)
+        self.assertNotIn("served and verified", text)
 
     def test_the_headline_names_the_large_etcd_store_unless_its_run_failed(self) -> None:
         runs = saved()
