@@ -14,6 +14,7 @@ use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+#[cfg(not(feature = "sim"))]
 use kv_net::http::ActionAttempt;
 use kv_net::tls::authority::Holder;
 use kv_node_base::time::now_ms;

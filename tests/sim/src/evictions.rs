@@ -22,7 +22,7 @@ const INTERVAL_MS_MAX: u64 = 20;
 /// Empties the node's caches at random times, if the seed has evictions. Seeds below the fresh ones keep their runs.
 pub(crate) async fn run(world: &World, node: usize, shared: &NodeShared) -> Infallible {
     if world.plan.seed < SICK + FULL || !world.plan.draws(NAME, SHARE) {
-        return std::future::pending().await;
+        std::future::pending::<()>().await;
     }
     let mut rng = world.plan.rng(&format!("{NAME} {node}"));
     let engine = shared.host.context().data();
