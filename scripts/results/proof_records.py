@@ -239,7 +239,8 @@ class Part:
         if not self.resumes(restart=restart, only=only):
             return list(stages)
         passed = {stage for stage, record in self.latest.items() if record.result == Result.PASSED}
-        return [stage for stage in stages if stage not in passed or stage in self.outdated_stages(product)]
+        current = passed.difference(self.outdated_stages(product))
+        return [stage for stage in stages if stage not in current]
 
     def catches(self, stage: str, mutants: Collection[str]) -> list[Run]:
         """The runs in which the stage caught one of these mutants, each with the commit that it stands for."""
