@@ -28,7 +28,7 @@ pub use crate::connection::CallFailure;
 pub use crate::etcd::{EtcdRevisions, etcd_revisions};
 pub use crate::local_retry::{LocalRetry, RetryPolicy};
 pub use crate::maintenance::{as_maintenance, pause_for_disk_space, waiting_for_disk_space};
-pub use crate::repeat::repeat_after_unknown_outcome;
+pub use crate::repeat::{is_refused_repeat, repeat_after_unknown_outcome};
 pub use crate::session::{Write, WriteSequencer};
 
 // Released names of renamed items.

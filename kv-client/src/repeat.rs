@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use kv_proto::errors::Outcome;
+use kv_proto::errors::{Outcome, ServiceError};
 use tokio::time::{Instant, sleep};
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 const REPEAT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -38,12 +38,18 @@ pub async fn repeat_after_unknown_outcome<T, F: Future<Output = Result<T>>>(
     }
 }
 
+/// Returns whether the cluster refused a change because of its state, which an earlier attempt may have caused.
+#[must_use]
+pub fn is_refused_repeat(error: &Error) -> bool {
+    error.outcome() == Outcome::Unknown
+        && error.service().is_some_and(|error| matches!(error.latest().error, ServiceError::Refused { .. }))
+}
+
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use crate::error::Error;
     use crate::service_error::ServiceError;
 
     /// Returns the number of attempts, and the outcome of the error. The last result repeats.

@@ -23,11 +23,6 @@ pub(crate) async fn delete<T, F: Future<Output = Result<T>>>(send: impl Fn() -> 
     unless_applied(update(send).await, |refusal| matches!(refusal, ServiceError::NotFound { .. }))
 }
 
-/// Returns whether the cluster refused an edit that an earlier attempt may have applied.
-pub(crate) fn is_refused_repeat(error: &kv_client::Error) -> bool {
-    error.outcome() == Outcome::Unknown && matches!(error.service(), Some(ServiceError::Refused { .. }))
-}
-
 /// Turns a refusal into `None` if it follows an unknown outcome, and shows the effect of that attempt.
 fn unless_applied<T>(result: Result<T>, is_effect: fn(&ServiceError) -> bool) -> Result<Option<T>> {
     match result {

@@ -11,13 +11,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kv_client::latest::Latest;
 use kv_client::latest::access::{
     CreateKeyRequest, DeleteKeyRequest, ExportUsersRequest, Grant, ListRolesRequest, ListTenantsRequest,
     ListUsersRequest, NamedGrant, Role, SaveRoleRequest, SaveRoleResponse, SaveUserRequest, Tenant, UpdateKeyRequest,
     User,
 };
 use kv_client::latest::admin::{Keyspace, KeyspaceState, ListKeyspacesRequest};
+use kv_client::latest::{Latest, is_refused_repeat};
 use kv_client::{Admin, Client};
 use kv_proto::levels::USER_ETCD_KEYSPACES;
 use kv_proto::timestamp::now_ms;
@@ -268,7 +268,7 @@ async fn save_role<F: Future<Output = kv_client::Result<SaveRoleResponse>>>(
     names: &BTreeMap<u32, String>,
 ) -> kv_client::Result<()> {
     let saved = catalog_edits::create(|| send(request.clone())).await;
-    if request.remove.is_empty() || !saved.as_ref().is_err_and(catalog_edits::is_refused_repeat) {
+    if request.remove.is_empty() || !saved.as_ref().is_err_and(is_refused_repeat) {
         return saved.map(drop);
     }
     // An empty edit returns the role from the catalog's leader. A list may lag.

@@ -80,11 +80,6 @@ impl MirrorError {
         error.service().is_some_and(|error| matches!(error.latest().error, ServiceError::Refused { .. }))
     }
 
-    /// Returns whether an attempt of the failed request may have been applied.
-    pub(crate) fn may_be_applied(&self) -> bool {
-        matches!(self, Self::Cluster { error, .. } if error.outcome() == kv_client::Outcome::Unknown)
-    }
-
     /// Returns whether the primary has compacted changes that the standby has not received.
     pub(crate) fn is_gap(&self) -> bool {
         matches!(self, Self::Cluster { error, .. } if error.is_position_collected())

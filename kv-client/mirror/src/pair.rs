@@ -17,7 +17,7 @@ use kv_backup::manifest::Settings;
 use kv_backup::redis_values::user_keys;
 use kv_backup::restore::create_standby;
 use kv_client::latest::admin::{Keyspace, KeyspaceLink, KeyspaceState, LinkRole, UpdateKeyspaceRequest};
-use kv_client::latest::repeat_after_unknown_outcome;
+use kv_client::latest::{is_refused_repeat, repeat_after_unknown_outcome};
 use kv_client::{Client, ServiceError};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::v1::KeyspaceIdentity;
@@ -143,7 +143,7 @@ pub(crate) async fn set_link(client: &Client, seen: &Keyspace, link: KeyspaceLin
 /// Like [`set_link`], but repeats the request after an unknown outcome.
 pub(crate) async fn set_link_until_decided(client: &Client, seen: &Keyspace, link: KeyspaceLink) -> Result<Keyspace> {
     let error = match change(client, seen.identity(), link_request(seen, link.clone())).await {
-        Err(error) if error.is_refused() && error.may_be_applied() => error,
+        Err(error) if matches!(&error, MirrorError::Cluster { error, .. } if is_refused_repeat(error)) => error,
         changed => return changed,
     };
     // The lost attempt may have replaced the number that the request names. So may the same request of another process,
