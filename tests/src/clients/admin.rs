@@ -123,6 +123,12 @@ impl Admin {
         }
     }
 
+    /// Moves a replica, and waits for the move.
+    pub async fn move_and_wait(&mut self, request: pb::MoveReplicaRequest) -> Result<()> {
+        let action = self.service.move_replica(with_change_timeout(request)).await?.into_inner().action;
+        self.await_action(action).await.with_context(|| format!("{request:?}"))
+    }
+
     /// One shard with its replicas.
     pub async fn shard(&mut self, shard: u64) -> Result<pb::ShardListing> {
         let request = pb::ListShardsRequest { keyspace: String::new(), shard_id: shard };
@@ -208,5 +214,36 @@ impl Admin {
             bail!("action {id} ended {:?}: {}", ended.state(), ended.progress);
         }
         Ok(())
+    }
+}
+
+/// Every move of a replica to a node without one, in a cluster whose nodes have the ids 1 to `nodes`.
+pub(crate) fn possible_moves(shards: &[pb::Shard], nodes: u64) -> Vec<pb::MoveReplicaRequest> {
+    let mut moves = Vec::new();
+    for shard in shards.iter().filter(|shard| !shard.creating) {
+        let holders: Vec<u64> = shard.replicas.iter().map(|replica| replica.node_id).collect();
+        for to_node_id in (1..=nodes).filter(|node| !holders.contains(node)) {
+            for &from_node_id in &holders {
+                moves.push(pb::MoveReplicaRequest { shard_id: shard.shard_id, from_node_id, to_node_id, epoch: 0 });
+            }
+        }
+    }
+    moves
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::{Replica, Shard};
+
+    use super::*;
+
+    #[test]
+    fn any_replica_of_a_started_shard_can_move_to_any_node_without_one() {
+        let replicas = [1, 2, 4].map(|node_id| Replica { node_id, ..Replica::default() }).to_vec();
+        let started = Shard { shard_id: 7, replicas, ..Shard::default() };
+        let shards = [Shard { shard_id: 8, creating: true, ..started.clone() }, started];
+        let moves = possible_moves(&shards, 5);
+        let moves: Vec<_> = moves.iter().map(|each| (each.shard_id, each.from_node_id, each.to_node_id)).collect();
+        assert_eq!(moves, [(7, 1, 3), (7, 2, 3), (7, 4, 3), (7, 1, 5), (7, 2, 5), (7, 4, 5)]);
     }
 }

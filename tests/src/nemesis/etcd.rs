@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::etcd::DEFAULT_KEYSPACE;
-use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, MoveReplicaRequest};
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_tier::{HANG_TIMEOUT, choose};
 use kv_workloads::context::Context;
 use kv_workloads::environment::named_rng;
@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 
 use super::schedule::Schedule;
 use super::storm;
-use crate::clients::admin::Admin;
+use crate::clients::admin::{Admin, possible_moves};
 use crate::cluster::data_files;
 use crate::cluster::{Cluster, replicas};
 use crate::load::workloads::RealCluster;
@@ -99,14 +99,6 @@ async fn keep_moving(addresses: &[String], seed: u64, moves: &AtomicUsize) -> In
 async fn move_replica(addresses: &[String], rng: &mut StdRng) -> Result<()> {
     let mut admin = Admin::to(addresses.iter().choose(rng).context("no node")?).await?;
     let shard = admin.shards(DEFAULT_KEYSPACE).await?.pop().and_then(|listing| listing.shard).context("no shard")?;
-    let holders: Vec<u64> = shard.replicas.iter().map(|replica| replica.node_id).collect();
-    let others = (1..=addresses.len() as u64).filter(|node| !holders.contains(node));
-    let request = MoveReplicaRequest {
-        shard_id: shard.shard_id,
-        from_node_id: *holders.iter().choose(rng).context("no replica")?,
-        to_node_id: others.choose(rng).context("every node has a replica")?,
-        epoch: 0,
-    };
-    let action = admin.service().move_replica(request).await?.into_inner().action;
-    admin.await_action(action).await
+    let moves = possible_moves(&[shard], addresses.len() as u64);
+    admin.move_and_wait(moves.into_iter().choose(rng).context("no replica can move")?).await
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::levels::NEWEST;
-use kv_proto::pb::admin::v1::{MoveReplicaRequest, Shard, TransferLeaderRequest};
+use kv_proto::pb::admin::v1::TransferLeaderRequest;
 use kv_tier::HANG_TIMEOUT;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::schedule::Step;
 use super::tally::Tally;
 use super::{etcd, grpc, redis};
-use crate::clients::admin::{Admin, with_change_timeout};
+use crate::clients::admin::{possible_moves, with_change_timeout};
 use crate::clients::kvctl;
 use crate::cluster::Cluster;
 use crate::cluster::rolling;
@@ -73,7 +73,7 @@ async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<(
             let shards = admin.catalog().await?.shards;
             let moves = possible_moves(&shards, cluster.nodes().count() as u64);
             let request = moves.get(choice % moves.len().max(1)).context("no replica can move")?;
-            move_replica(&mut admin, *request).await
+            admin.move_and_wait(*request).await
         }
         Step::Backup => {
             let target = tempfile::tempdir()?;
@@ -83,25 +83,6 @@ async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<(
             Ok(())
         }
     }
-}
-
-/// Every move of a replica to a node without one, in a cluster whose nodes have the ids 1 to `nodes`.
-fn possible_moves(shards: &[Shard], nodes: u64) -> Vec<MoveReplicaRequest> {
-    let mut moves = Vec::new();
-    for shard in shards.iter().filter(|shard| !shard.creating) {
-        let holders: Vec<u64> = shard.replicas.iter().map(|replica| replica.node_id).collect();
-        for to_node_id in (1..=nodes).filter(|node| !holders.contains(node)) {
-            for &from_node_id in &holders {
-                moves.push(MoveReplicaRequest { shard_id: shard.shard_id, from_node_id, to_node_id, epoch: 0 });
-            }
-        }
-    }
-    moves
-}
-
-async fn move_replica(admin: &mut Admin, request: MoveReplicaRequest) -> Result<()> {
-    let action = admin.service().move_replica(with_change_timeout(request)).await?.into_inner().action;
-    admin.await_action(action).await.with_context(|| format!("{request:?}"))
 }
 
 /// Gives the node a replica of the first shard of each keyspace under load, and returns these shards.
@@ -117,7 +98,7 @@ async fn place_first_shards(cluster: &Cluster, node: usize) -> Result<Vec<u64>> 
         let shard_id = admin.first_shard(keyspace).await?;
         shards.push(shard_id);
         if let Some(request) = moves.iter().find(|each| each.shard_id == shard_id && each.to_node_id == node as u64) {
-            move_replica(&mut admin, *request).await?;
+            admin.move_and_wait(*request).await?;
         }
     }
     Ok(shards)
@@ -168,21 +149,4 @@ async fn restart_nodes(cluster: &mut Cluster, options: &[&str]) -> Result<()> {
     let (restarted, messages) = rolling::run(cluster, rolling::RESTART, options, 0).await?;
     ensure!(restarted.len() == cluster.nodes().count(), "only the nodes {restarted:?} were restarted: {messages}");
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use kv_proto::pb::admin::v1::Replica;
-
-    use super::*;
-
-    #[test]
-    fn any_replica_of_a_started_shard_can_move_to_any_node_without_one() {
-        let replicas = [1, 2, 4].map(|node_id| Replica { node_id, ..Replica::default() }).to_vec();
-        let started = Shard { shard_id: 7, replicas, ..Shard::default() };
-        let shards = [Shard { shard_id: 8, creating: true, ..started.clone() }, started];
-        let moves = possible_moves(&shards, 5);
-        let moves: Vec<_> = moves.iter().map(|each| (each.shard_id, each.from_node_id, each.to_node_id)).collect();
-        assert_eq!(moves, [(7, 1, 3), (7, 2, 3), (7, 4, 3), (7, 1, 5), (7, 2, 5), (7, 4, 5)]);
-    }
 }

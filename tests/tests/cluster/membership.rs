@@ -118,8 +118,7 @@ async fn replicas_and_leaders_move_under_load() -> Result<()> {
 
     // Moves the replica back in one action, while it is the leader.
     let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: free, to_node_id: leader, epoch: 0 };
-    let action = admin.service().move_replica(with_change_timeout(request)).await?.into_inner().action;
-    admin.await_action(action).await?;
+    admin.move_and_wait(request).await?;
     ensure!(voters(&mut admin, shard).await? == before, "the voters differ from the original ones");
 
     load.progress(200).await?;

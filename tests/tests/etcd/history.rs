@@ -2,7 +2,6 @@
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::MoveReplicaRequest;
-use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::cluster::Cluster;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
@@ -48,8 +47,7 @@ async fn a_node_serves_history_without_a_replica_and_after_it_received_one_by_sn
     let mut admin = cluster.admin().await?;
     let shard_id = admin.first_shard(STORE).await?;
     let request = MoveReplicaRequest { shard_id, from_node_id: 1, to_node_id: joined as u64, ..Default::default() };
-    let action = admin.service().move_replica(with_change_timeout(request)).await?.into_inner().action;
-    admin.await_action(action).await?;
+    admin.move_and_wait(request).await?;
     check_history(&second).await.context("with the new replica")?;
     check_history(&first).await.context("after the replica left")?;
     second.call(pb::LeaseRevokeRequest { id: LEASE }).await?;

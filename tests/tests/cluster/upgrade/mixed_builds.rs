@@ -475,8 +475,7 @@ async fn a_leader_of_each_build_splits_shards_and_moves_other_builds_replicas(re
                 mixed.step(format!("node {leader} moves a replica from node {from} to node {to}"));
                 let (shard_id, from_node_id, to_node_id) = (mixed.busy_shard, from as u64, to as u64);
                 let request = MoveReplicaRequest { shard_id, from_node_id, to_node_id, epoch: 0 };
-                let action = admin.service().move_replica(with_change_timeout(request)).await?.into_inner().action;
-                admin.await_action(action).await?;
+                admin.move_and_wait(request).await?;
                 mixed.cluster.voters(3).await?;
                 mixed.wait_for_commits(to, shard_id, STEP_ENTRIES).await?;
                 mixed.compare_replicas().await?;

@@ -8,7 +8,7 @@ use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest};
-use kv_tests::clients::admin::{Admin, with_change_timeout};
+use kv_tests::clients::admin::Admin;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
@@ -39,8 +39,7 @@ async fn place(admin: &mut Admin, shard_id: u64, to_node_id: u64) -> Result<()> 
         return Ok(());
     }
     let request = MoveReplicaRequest { shard_id, from_node_id, to_node_id, epoch: 0 };
-    let action = admin.service().move_replica(with_change_timeout(request)).await?.into_inner().action;
-    admin.await_action(action).await
+    admin.move_and_wait(request).await
 }
 
 async fn next(changes: &mut WatchStream) -> Result<Commit> {
