@@ -56,3 +56,39 @@ impl<'a> Primary<'a> {
         info.get("master_repl_offset").parse().map_err(|_| self.connection.failed("INFO reports no replication offset"))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use kv_tier::HANG_TIMEOUT;
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    /// Accepts a connection, and sends the replies to its `PING` and to one `INFO` for each replication ID.
+    async fn serve(listener: &TcpListener, replication_ids: &[&str]) -> TcpStream {
+        let (mut socket, _) = listener.accept().await.unwrap();
+        socket.write_all(b"+PONG\r\n").await.unwrap();
+        for id in replication_ids {
+            let info = format!("role:master\r\nmaster_replid:{id}\r\nmaster_repl_offset:7\r\n");
+            let reply = format!("${}\r\n{info}\r\n", info.len());
+            socket.write_all(reply.as_bytes()).await.unwrap();
+        }
+        socket
+    }
+
+    #[tokio::test]
+    async fn another_replication_id_is_refused_on_an_open_and_on_a_new_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = Address::parse(&format!("redis://{}", listener.local_addr().unwrap())).unwrap();
+        let connecting = Primary::connect(&address, "first", HANG_TIMEOUT);
+        let (primary, _socket) = tokio::join!(connecting, serve(&listener, &["first", "first", "promoted"]));
+        let mut primary = primary.unwrap();
+        assert_eq!(primary.offset().await, Ok(7));
+        let promoted = primary.offset().await.unwrap_err();
+        assert!(promoted.message().contains("replication ID has changed"), "{promoted}");
+
+        let (reconnected, _socket) = tokio::join!(primary.reconnect(HANG_TIMEOUT), serve(&listener, &["restarted"]));
+        assert_eq!(reconnected.err(), Some(promoted));
+    }
+}
