@@ -8,6 +8,7 @@ mod expiry;
 mod phantoms;
 mod recreated_keyspaces;
 mod redis_atomicity;
+mod redis_flush;
 mod redis_pipelines;
 mod redis_scans;
 mod redis_shards;

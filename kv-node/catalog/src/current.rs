@@ -343,6 +343,7 @@ fn decode(bytes: &[u8]) -> Result<(CatalogView, u32), String> {
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::pb::access::v1::Tenant;
     use kv_proto::pb::admin::v1::Shard;
 
     use super::*;
@@ -359,6 +360,19 @@ mod tests {
         assert!(current.publish(catalog(7)).await);
         assert!(!current.publish(catalog(6)).await, "an older one is not taken");
         assert_eq!(CurrentCatalog::open(file, false).unwrap().load().version(), 7);
+    }
+
+    #[tokio::test]
+    async fn a_reloaded_catalog_is_unverified_if_a_tenant_has_keys() {
+        for (is_sealed, is_erased, has_keys) in [(true, false, true), (true, true, false), (false, false, false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join("catalog.bin");
+            let tenants = vec![Tenant { tenant_id: 1, is_sealed, is_erased, ..Tenant::default() }];
+            let current = CurrentCatalog::open(file.clone(), false).unwrap();
+            assert!(current.publish(Catalog { tenants, ..catalog(7) }).await);
+            assert!(!current.is_unverified());
+            assert_eq!(CurrentCatalog::open(file, false).unwrap().is_unverified(), has_keys);
+        }
     }
 
     #[tokio::test]

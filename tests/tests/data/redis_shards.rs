@@ -5,11 +5,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use kv_proto::limits::TRANSACTION_SHARDS_MAX;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::network::rules::{self, Rule};
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
 use redis::{Commands as _, Connection};
@@ -103,6 +106,42 @@ async fn reads_of_several_shards_keep_their_order_beside_writes() -> Result<()> 
         }
         read_in_order(connection)
     })?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lagging_follower_reads_the_acknowledged_writes_of_several_shards() -> Result<()> {
+    const LEADER: usize = 1;
+    const FOLLOWER: usize = 3;
+    let settings = Settings::default().shards(2).breakable().production_timeouts().expect("WARN");
+    let (cluster, addresses) = start(settings).await?;
+    cluster.voters(3).await?;
+    kvctl::expect(&cluster.endpoints(), &["balance", "pause"], 0).await?;
+    wait::until("one node to lead the database", HANG_TIMEOUT, || async {
+        let mut admin = cluster.admin().await?;
+        admin.lead_all(LEADER as u64).await;
+        for shard in admin.shard_ids("redis0").await? {
+            ensure!(admin.leader(shard).await? == LEADER as u64);
+        }
+        Ok(())
+    })
+    .await?;
+    let delay = Rule { delay: Duration::from_millis(100), ..Rule::default() };
+    let network = cluster.network().context("the cluster has no proxies")?.rules().clone();
+    network.begin(rules::inbound(FOLLOWER, 3, delay));
+    let connect_to = |node: usize| connect(addresses.get(node - 1).context("no such node")?);
+    block_in_place(|| {
+        let mut writer = connect_to(LEADER)?;
+        let mut reader = connect_to(FOLLOWER)?;
+        for step in 1..=20_u64 {
+            writer.set::<_, _, ()>("{a}", step)?;
+            writer.set::<_, _, ()>("{b}", step)?;
+            let read: (Option<u64>, Option<u64>) = reader.mget(&["{a}", "{b}"])?;
+            ensure!(read == (Some(step), Some(step)), "MGET returned {read:?} after step {step}");
+        }
+        anyhow::Ok(())
+    })?;
+    network.heal();
     cluster.finish().await
 }
 

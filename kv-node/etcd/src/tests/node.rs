@@ -40,6 +40,8 @@ pub(super) struct State {
     /// The oldest revision that continuations can read.
     pub(super) retained: i64,
     pub(super) keyspace_id: u32,
+    /// How often the store was restored, which changes its cluster id.
+    pub(super) restores: u64,
     pub(super) is_leaderless: bool,
     /// The node's knowledge of the leader. By default, the leader seems present.
     pub(super) leadership: Option<Leadership>,
@@ -152,7 +154,8 @@ pub(super) struct ScriptedNode {
 #[tonic::async_trait]
 impl Node for ScriptedNode {
     fn identity(&self) -> Result<Identity, ServiceError> {
-        Ok(Identity { keyspace_id: self.state.lock().keyspace_id, cluster_id: 7, member_id: 1, tenant: 1 })
+        let state = self.state.lock();
+        Ok(Identity { keyspace_id: state.keyspace_id, cluster_id: 7 + state.restores, member_id: 1, tenant: 1 })
     }
 
     async fn create_keyspace(&self) -> Result<Identity, ServiceError> {

@@ -150,6 +150,22 @@ async fn a_write_in_doubt_is_repeated_in_its_session_and_never_fails_as_if_it_wa
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_write_in_doubt_is_not_repeated_after_a_restore() {
+    let fixture = Fixture::new();
+    fixture.state().has_sessions = true;
+    let unknown = ServiceError::OutcomeUnknown { shard: ShardId(2), retry_after: Duration::ZERO };
+    fixture.state().script.extend([Err(unknown), applied(2, &[1], false)]);
+    let restore = async {
+        tokio::time::sleep(CALL_LATENCY / 2).await;
+        fixture.state().restores += 1;
+    };
+    let request = txn(&[put("a")], &[]);
+    let (result, ()) = tokio::join!(call::<TxnResponse>(&fixture, Method::Txn, &request), restore);
+    assert_eq!(result, Err(Error::TimedOut));
+    assert_eq!(fixture.state().sequences, [1]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_is_cut_off_sends_a_write_elsewhere_unless_it_may_have_been_applied() {
     let fixture = Fixture::new();
     fixture.state().has_sessions = true;

@@ -6,7 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, NodeStatus, SetBalanceRequest, UnfitCause};
+use kv_proto::pb::admin::v1::{
+    CreateKeyspaceRequest, DeleteKeyspaceRequest, NodeStatus, SetBalanceRequest, UnfitCause,
+};
 use kv_tests::clients::admin::{Admin, with_change_timeout};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -174,6 +176,48 @@ async fn the_replicas_of_a_node_whose_disk_stays_hung_are_rebuilt() -> Result<()
     })
     .await?;
     disk.disarm()?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_disk_hangs_keeps_its_replicas_until_it_has_saved_the_catalog() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (cluster, disk) = start_with_bad_disk(settings(), directory.path()).await?;
+    let mut healthy = admin(&cluster, HEALTHY).await?;
+    let shard = healthy.first_shard("default").await?;
+    let has_replica = |status: &NodeStatus| status.replicas.iter().any(|replica| replica.shard_id == shard);
+    disk.hang_syncs()?;
+    await_write(&cluster, HEALTHY).await?;
+    wait::until("the catalog to have a leader", HANG_TIMEOUT, || async {
+        admin(&cluster, HEALTHY).await?.catch_up(HEALTHY as u64).await
+    })
+    .await?;
+    await_unfit(&cluster, UnfitCause::HungDisk).await?;
+
+    let deletion = DeleteKeyspaceRequest { name: "default".into(), ..Default::default() };
+    healthy.service().delete_keyspace(with_change_timeout(deletion)).await?;
+    let removal = wait::until("the node to learn that the shard is removed", HANG_TIMEOUT, || async {
+        let catalog = admin(&cluster, UNFIT).await?.catalog().await?;
+        ensure!(catalog.shards.iter().all(|listed| listed.shard_id != shard));
+        Ok(catalog.version)
+    })
+    .await?;
+    // A node that acted on the removal would have done so before the next catalog arrives.
+    healthy.service().set_balance(with_change_timeout(SetBalanceRequest { paused: false })).await?;
+    wait::until("the node to learn of a later change", HANG_TIMEOUT, || async {
+        ensure!(admin(&cluster, UNFIT).await?.catalog().await?.version > removal);
+        Ok(())
+    })
+    .await?;
+    let hung = status(&cluster, UNFIT).await?;
+    ensure!(has_replica(&hung) && hung.catalog_version < removal, "{hung:?}");
+
+    disk.disarm()?;
+    wait::until("the node to destroy its replica", HANG_TIMEOUT, || async {
+        ensure!(!has_replica(&status(&cluster, UNFIT).await?));
+        Ok(())
+    })
+    .await?;
     cluster.finish().await
 }
 

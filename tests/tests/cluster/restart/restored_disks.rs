@@ -6,15 +6,18 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::{StreamExt as _, stream};
 use kv_client::{Keyspace, ServiceError, WatchPosition};
+use kv_proto::pb::v1::{ScanRequest, StartWatch, WatchRequest, watch_request, watch_response};
 use kv_tests::clients::admin::Admin;
-use kv_tests::clients::kvctl;
+use kv_tests::clients::{kvctl, raw};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::files::copy_directory;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
+use tokio::time::timeout;
 
 const STORE: &str = "store";
 
@@ -41,6 +44,22 @@ async fn is_accepted(keyspace: &Keyspace, position: &WatchPosition) -> Result<bo
         }
     })
     .await
+}
+
+/// Requires that a node refuses a scan and a watch because it is marked as restored.
+async fn check_refuses_positions(address: &str) -> Result<()> {
+    let mut service = raw::kv(address).await?;
+    let scan = ScanRequest { header: raw::header(), page_size: 10, ..Default::default() };
+    let error = raw::refusal(service.scan(scan).await)?;
+    ensure!(error.to_string().contains("was restored"), "{error}");
+
+    let start = WatchRequest { watch_id: 1, request: Some(watch_request::Request::Start(StartWatch::default())) };
+    let mut responses = service.watch(stream::iter([start]).chain(stream::pending())).await?.into_inner();
+    let first = timeout(HANG_TIMEOUT, responses.message()).await??.and_then(|message| message.response);
+    let Some(watch_response::Response::Ended(failure)) = first else { bail!("the watch was not refused") };
+    let error = kv_proto::errors::ServiceError::from_failure(failure);
+    ensure!(error.to_string().contains("was restored"), "{error}");
+    Ok(())
 }
 
 /// Returns the new keyspace's id.
@@ -91,6 +110,7 @@ async fn a_cluster_that_is_restored_from_its_disks_ends_earlier_positions_once()
         let export = ["export", "-", "--no-snapshot", "--consistency", "stale"];
         let endpoints = [cluster.node(number).address()];
         wait::until("an export without a quorum", HANG_TIMEOUT, || kvctl::expect(&endpoints, &export, 0)).await?;
+        check_refuses_positions(&cluster.node(number).address()).await?;
         cluster.node_mut(number).kill().await?;
     }
     cluster.node_mut(1).start().await?;
