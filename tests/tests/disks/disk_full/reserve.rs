@@ -17,7 +17,7 @@ use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::disk::SmallDisk;
 use kv_tests::servers::node::NodeProcess;
-use kv_tests::{gate, wait};
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -191,10 +191,13 @@ async fn delete_with_retention(directory: &Path) -> Result<()> {
 
     // Whether a compaction fits between the deletions depends on the layout of the values in RocksDB's files.
     let mut kv = raw::kv(&node.address()).await?;
+    let deletion = |number: usize| {
+        let header = header().map(|header| RequestHeader { keyspace: "kept".to_owned(), ..header });
+        DeleteRequest { header, key: format!("old/{number}").into() }
+    };
     let mut deleted = 0;
     while deleted < count {
-        let header = header().map(|header| RequestHeader { keyspace: "kept".to_owned(), ..header });
-        let response = kv.delete(DeleteRequest { header, key: format!("old/{deleted}").into() }).await;
+        let response = kv.delete(deletion(deleted)).await;
         if response.is_err() {
             let refused = raw::refusal(response)?;
             ensure!(deleted > 0 && matches!(refused, ServiceError::ReadOnly { .. }), "{deleted}: {refused}");
@@ -206,17 +209,16 @@ async fn delete_with_retention(directory: &Path) -> Result<()> {
     let refused = refusal(&node).await?;
     ensure!(refused.contains(advice), "{refused}");
     run(&endpoints, &advice.replace("NAME", "kept")).await?;
-    // On a busy machine, the node may refuse deletions until it has applied the new retention.
+    // The update returns once the catalog has the new retention, and the shard adopts it afterwards.
+    wait::until("the shard to adopt the retention", TIMEOUT, || async {
+        let listing = Admin::to(&node.address()).await?.shards("kept").await?.pop().context("no shard")?;
+        let retention_ms = listing.replicas.first().and_then(|replica| replica.retention_ms);
+        ensure!(retention_ms == Some(0), "the retention is {retention_ms:?} ms");
+        Ok(())
+    })
+    .await?;
     for number in deleted..count {
-        let other_refusal = gate::eventually("a deletion to be accepted", || async {
-            let header = header().map(|header| RequestHeader { keyspace: "kept".to_owned(), ..header });
-            let response = kv.clone().delete(DeleteRequest { header, key: format!("old/{number}").into() }).await;
-            let refused = if response.is_err() { Some(raw::refusal(response)?) } else { None };
-            ensure!(!matches!(refused, Some(ServiceError::ReadOnly { .. })), "{refused:?}");
-            Ok(refused)
-        })
-        .await?;
-        ensure!(other_refusal.is_none(), "{number}: {other_refusal:?}");
+        kv.delete(deletion(number)).await?;
     }
     await_write(&node, 1).await?;
     wait::until("all old versions to be dropped", TIMEOUT, || async {
