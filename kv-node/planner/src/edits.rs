@@ -19,6 +19,7 @@ pub mod merges;
 pub mod splits;
 pub mod actions;
 pub mod voters;
+pub mod membership;
 pub mod balance;
 pub mod backups;
 pub mod settings;

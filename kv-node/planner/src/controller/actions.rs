@@ -1,8 +1,7 @@
 //! Plans the next step of an action, a multi-step change of a shard's Raft membership such as a replica move. No I/O.
 //!
-//! An action defines a goal: the nodes that should have voters and learners. The goal follows from the action and the
-//! shard descriptor alone and is the same in every intermediate state, so a new controller resumes where the last one
-//! stopped.
+//! An action's goal ([`DesiredMembership`]) is the same in every intermediate state, so a new controller resumes where
+//! the last one stopped.
 //!
 //! Invariants: the order is always add to the catalog, add as a learner, catch up, transfer leadership off a departing
 //! replica, joint consensus, remove from the catalog.
@@ -18,73 +17,10 @@ use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState, Replica, ReplicaR
 use super::observed::{Group, Observed};
 use super::step::{GroupCheck, GroupCondition, GroupStep, GroupStepKind, Step};
 use super::{merge, split};
+use crate::edits::membership::{DesiredMembership, is_provisional};
 use crate::edits::nodes::ended;
-use crate::edits::{learner_nodes, replica_on, voter_nodes};
+use crate::edits::{replica_on, voter_nodes};
 use crate::placement::{is_for_leaders, preferred_among};
-
-/// The desired membership of a shard, by node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DesiredMembership {
-    /// Nodes with voters.
-    pub voters: BTreeSet<u64>,
-    /// Nodes with learners.
-    pub learners: BTreeSet<u64>,
-}
-
-impl DesiredMembership {
-    /// Returns an action's goal, which is the same before, during and after its steps.
-    #[must_use]
-    pub fn of(action: &Action, shard: &Shard) -> Self {
-        let mut voters = voter_nodes(shard);
-        let mut learners = learner_nodes(shard);
-        let from = action.from_node_id;
-        let to = action.to_node_id;
-        match action.kind() {
-            ActionKind::AddLearner => {
-                if !voters.contains(&to) {
-                    learners.insert(to);
-                }
-            }
-            ActionKind::Promote => {
-                learners.remove(&to);
-                voters.insert(to);
-            }
-            ActionKind::RemoveReplica => {
-                voters.remove(&from);
-                learners.remove(&from);
-            }
-            ActionKind::MoveReplica => {
-                let moves_learner = learners.remove(&from);
-                voters.remove(&from);
-                learners.remove(&to);
-                if moves_learner {
-                    learners.insert(to)
-                } else {
-                    voters.insert(to)
-                };
-            }
-            ActionKind::ChangeVoters => {
-                voters = action.voter_node_ids.iter().copied().collect();
-                learners.retain(|node| !voters.contains(node));
-            }
-            ActionKind::Split | ActionKind::Merge | ActionKind::Unspecified => {}
-        }
-        // The learner of a cancelled move may never catch up, and must not hold up the next action.
-        let is_left_over =
-            |node: u64| node != to && replica_on(shard, node).is_some_and(|on| is_provisional(shard, on));
-        learners.retain(|node| !is_left_over(*node));
-        Self { voters, learners }
-    }
-
-    /// Returns the goal of a rollback: the current membership without the learner on `node`, and without the action's
-    /// other learners, which may never catch up either.
-    fn without(node: u64, shard: &Shard) -> Self {
-        let mut learners = learner_nodes(shard);
-        let is_added = |other: u64| replica_on(shard, other).is_some_and(|replica| is_provisional(shard, replica));
-        learners.retain(|other| *other != node && !is_added(*other));
-        Self { voters: voter_nodes(shard), learners }
-    }
-}
 
 /// Returns the action's next step. A change of the progress text is a step too.
 #[must_use]
@@ -345,10 +281,6 @@ impl ActionDriver<'_> {
         let why = action.progress.clone();
         Some(StageDecision::Take(catalog(Change::default().put(Record::Action(action)), self.action, &why)))
     }
-}
-
-fn is_provisional(shard: &Shard, replica: &Replica) -> bool {
-    shard.provisional_replica_ids.contains(&replica.replica_id)
 }
 
 /// Returns a learner that an idle shard must drop: the catalog does not list it, or a cancelled action has added it.

@@ -16,9 +16,9 @@ use kv_node_catalog::records::runs;
 use kv_proto::pb::admin::v1::{Action, ActionKind, NodeState, Replica, ReplicaRole, Shard};
 use kv_raft::transport::{SNAPSHOTS_RECEIVED_AT_ONCE, SNAPSHOTS_SENT_AT_ONCE};
 
-use super::actions::DesiredMembership;
 use super::cluster_state::ClusterState;
 use super::starts::Starts;
+use crate::edits::membership::DesiredMembership;
 use crate::edits::replica_on;
 
 /// The copies that a node sends at a time, and those that it receives.

@@ -20,9 +20,9 @@ use kv_node_catalog::view::{is_member, serves};
 use kv_proto::pb::admin::v1::{EtcdKeyspace, Keyspace, Shard, VoterSet};
 use kv_proto::staging::PAUSE_TIMEOUT_MS;
 
-use super::actions::DesiredMembership;
 use super::observed::{Observed, Reconciled};
 use super::step::{GroupCheck, GroupCondition, Step, catalog};
+use crate::edits::membership::DesiredMembership;
 use crate::edits::{keyspaces, voter_nodes};
 
 /// A shard without a known leader is erased this long before the pause expires. Its leader may only be cut off from the

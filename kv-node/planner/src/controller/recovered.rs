@@ -16,10 +16,10 @@ use kv_node_catalog::lineage;
 use kv_node_catalog::records::Record;
 use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState, ReplicaRole, Shard};
 
-use super::actions::DesiredMembership;
 use super::cluster_state::ClusterState;
 use super::observed::Group;
 use super::step::{Step, catalog};
+use crate::edits::membership::DesiredMembership;
 use crate::edits::nodes::ended;
 
 impl ClusterState<'_> {

@@ -25,6 +25,11 @@ fn a_drain_with_too_few_nodes_is_refused_unless_forced() {
 }
 
 #[test]
+fn a_drain_counts_the_replicas_that_a_running_action_leaves() {
+    run("a_drain_during_a_move");
+}
+
+#[test]
 fn a_force_covers_its_whole_drain_and_nothing_later() {
     run("a_force_ends_with_its_drain");
 }

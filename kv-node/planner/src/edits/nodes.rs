@@ -21,6 +21,7 @@ use kv_proto::placement::{WEIGHT_MAX, zone_error};
 
 pub use super::actions::ended;
 use super::actions::{self, Caller};
+use super::membership::after_action;
 pub use super::node_records::state_name;
 use super::node_records::{find, is_present};
 use super::survival::{DependentShard, Responders, dependent_shard};
@@ -229,7 +230,10 @@ pub fn drain(
     let after = change.applied_to(records, kv_proto::timestamp::Timestamp(0));
     let targets = PlacementCounts::of(&after);
     let mut cluster = cluster(records)?;
-    for shard in records.shards.values().filter(|shard| replica_on(shard, node_id).is_some()) {
+    // During a move, a shard occupies one node more than it needs.
+    let shards = records.shards.values().map(|shard| after_action(records, shard));
+    for shard in shards.filter(|shard| replica_on(shard, node_id).is_some()) {
+        let shard = &shard;
         let has_target = targets.any_free(&others(shard, node_id), &BTreeSet::new()).is_some();
         let is_surplus = voter_nodes(shard).contains(&node_id)
             && reduced_voters(&after, shard).is_some_and(|voters| voters <= active_nodes(&after));

@@ -15,10 +15,10 @@ use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::levels::SPLITS;
 use kv_proto::pb::admin::v1::{Action, ActionKind, Node, NodeState, ReplicaRole, Shard};
 
-use crate::controller::actions::DesiredMembership;
 use crate::controller::cluster_state::ClusterState;
 use crate::controller::observed::CpuLoad;
 use crate::edits::levels::of_cluster;
+use crate::edits::membership::DesiredMembership;
 use crate::placement::{is_for_leaders, quota, weight};
 
 /// A position in [`Model::nodes`].
