@@ -89,10 +89,10 @@ async fn archivers_of_two_releases_share_a_target() {
 
 /// In order: two old archivers begin at the start of the archive; twice, an archive with only a baseline ends before the
 /// oldest remaining backup; a backup without its base is pruned; only a segment after the cutoff has overtaken an
-/// unfinished one.
+/// unfinished one; only baselines are intact.
 #[tokio::test]
 async fn histories_that_once_failed_pass() {
-    for seed in [1171, 3430, 5278, 25_648_550, 473_739_713] {
+    for seed in [1171, 3430, 5278, 25_648_550, 473_739_713, 473_740_034] {
         run(seed, Builds::Mixed, &mut Counts::default()).await;
     }
 }

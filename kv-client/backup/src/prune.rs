@@ -48,6 +48,12 @@ fn surplus(done: &[&Manifest], bases: &[String], from: Timestamp) -> Vec<String>
     // Backups that have lost a base stay for their usual time, because the base may be put back.
     let mut kept = needed(done, bases, from);
     kept.extend(needed(&intact, bases, from));
+    // Without an intact backup, a keyspace may still have a baseline. A restore finds that only after some backup.
+    let saved: BTreeSet<&String> = intact.iter().flat_map(|manifest| manifest.keyspaces.keys()).collect();
+    let lacks_intact = |manifest: &Manifest| manifest.keyspaces.keys().any(|name| !saved.contains(name));
+    if done.iter().any(|manifest| kept.contains(manifest.id.as_str()) && lacks_intact(manifest)) {
+        kept.extend(done.first().map(|oldest| oldest.id.as_str()));
+    }
     done.iter().map(|manifest| &manifest.id).filter(|id| !kept.contains(id.as_str())).cloned().collect()
 }
 
@@ -351,6 +357,8 @@ mod tests {
         let all: Vec<_> = all.iter().collect();
         let pruned = |from| surplus(&all, &[], Timestamp(from)).join("");
         assert_eq!([35, 45, 55].map(pruned), ["", "", "acd"]);
+        let broken = [backup("b", 20, Some("lost"), &["k"]), all[1].clone(), backup("f", 60, Some("lost"), &["k"])];
+        assert_eq!(surplus(&broken.each_ref(), &[], Timestamp(65)), ["c"], "a baseline may follow the oldest");
         assert!(restorable([&backup("a", 10, Some("a"), &["k"])]).is_empty());
     }
 
