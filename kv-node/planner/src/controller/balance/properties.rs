@@ -26,9 +26,10 @@ const QUIET_SECONDS: u64 = 3 * MINUTE;
 const REST_WITHIN_SECONDS: u64 = 40 * MINUTE;
 const MOVES_PER_REPLICA_MAX: u64 = 4;
 
-/// Room for a load that has ended is given up gradually, with a time constant of an hour. Among a hundred nodes, one
-/// or another gains room for a further shard until the old load is all but forgotten.
+/// Room for a load that has ended is given up gradually, with a time constant of an hour. Among [`MANY_NODES`], one or
+/// another gains room for a further shard until the old load is all but forgotten.
 const LARGE_SHIFT_REST_WITHIN_SECONDS: u64 = 5 * 60 * MINUTE;
+const MANY_NODES: usize = 30;
 
 /// A keyspace is created with at most this many shards. A cluster with more counts as large.
 const KEYSPACE_SHARDS_MAX: u32 = 1000;
@@ -126,8 +127,13 @@ impl Trial {
     }
 
     fn converge_within(&mut self, disturbance: &str, seconds_max: u64) {
+        let seconds = self.cluster.run_to_rest(seconds_max, QUIET_SECONDS);
+        self.check_moves(disturbance, seconds);
+    }
+
+    /// Checks the bounds on the moves of the last `seconds`, and resets their counts.
+    fn check_moves(&mut self, disturbance: &str, seconds: u64) {
         let cluster = &mut self.cluster;
-        let seconds = cluster.run_to_rest(seconds_max, QUIET_SECONDS);
         let Simulation { rounds, replica_moves, leader_moves, splits, .. } = *cluster;
         let records = &cluster.world.records;
         let (nodes, shards) = (records.nodes.len() as u64, records.shards.len());
@@ -151,7 +157,15 @@ impl Trial {
         self.add_nodes(added_nodes);
         self.converge("more nodes");
         self.shift_load();
-        self.converge("shifted load");
+        if self.cluster.world.records.nodes.len() < MANY_NODES {
+            self.converge("shifted load");
+        } else {
+            // Only a few moves may come later than in a small cluster.
+            self.cluster.run_for(REST_WITHIN_SECONDS);
+            self.check_moves("shifted load", REST_WITHIN_SECONDS);
+            self.stay_at_rest(15 * MINUTE);
+            self.converge_within("a forgotten load", LARGE_SHIFT_REST_WITHIN_SECONDS);
+        }
         self.outlast_failure();
     }
 
