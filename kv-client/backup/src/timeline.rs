@@ -231,14 +231,13 @@ impl Timeline {
         let mut needed: Vec<_> = kept.iter().map(restored).collect();
         needed.push(Interval { after: from, until: Timestamp::MAX });
         let end = self.end();
-        // The ends of the segments after the cutoff are not read, but their names show how far a writer has come.
-        let last_begin = self.segments.last().map(|segment| segment.name.after).unwrap_or_default();
         let is_needed = |segment: &Segment| {
             let after = segment.name.after;
             let known = holds_until(segment).unwrap_or(after);
-            // The files after the idle one are unfinished or damaged, and no writer has overtaken them.
+            // The files after the idle one are unfinished or damaged, and no writer has overtaken them by the cutoff.
+            // If the archive only resumes after the cutoff, their writer may still close the gap.
             let is_open = segment.end.is_none() && segment.files > 0 && known >= end;
-            let may_be_finished = !is_deleted && known >= last_begin && is_recent(known, from);
+            let may_be_finished = !is_deleted && is_recent(known, from);
             let may_be_repaired = segment.damage.is_some() && !kept.is_empty();
             let holds_until = if is_open && (may_be_finished || may_be_repaired) { Timestamp::MAX } else { known };
             needed.iter().any(|time| holds_until > time.after && after <= time.until)

@@ -215,7 +215,7 @@ pub(super) async fn prune_at(world: &mut World<'_>, from: Timestamp, counts: &mu
         let base = earlier.iter().rfind(|backup| backup.is_intact).or(earlier.first());
         let running = world.running.iter().filter(|one| one.plan.keyspaces.iter().any(|own| own.keyspace_id == id));
         let starts = base.map(|base| base.manifest.timestamp()).into_iter().chain(running.map(|one| one.plan.at()));
-        check_no_older_values(world, id, starts.fold(from, Timestamp::min)).await;
+        check_no_older_values(world, id, starts.fold(from, Timestamp::min), from).await;
         let keyspace = world.keyspaces.get_mut(&id).unwrap();
         let last = earlier.last().filter(|_| world.ids.contains(&id)).map_or(from, |last| last.manifest.timestamp());
         keyspace.complete_since = keyspace.complete_since.max(last);
@@ -236,8 +236,9 @@ async fn restore_kept_times(world: &World<'_>, former: &KeyspaceCoverage, from: 
 }
 
 /// Every remaining segment has a change or an end after `base`. While archivers run, the last unfinished segments of an
-/// existing keyspace may stay too, because a target does not show whether their writers are dead.
-async fn check_no_older_values(world: &World<'_>, id: u32, base: Timestamp) {
+/// existing keyspace may stay too, because a target does not show whether their writers are dead. Segments that
+/// begin after the cutoff `from` do not replace them.
+async fn check_no_older_values(world: &World<'_>, id: u32, base: Timestamp, from: Timestamp) {
     let target = &world.fixture.target;
     let decryptor = Decryptor::of_files(key_files(|_, _| true), None);
     let mut latest = BTreeMap::<SegmentName, Timestamp>::new();
@@ -259,7 +260,9 @@ async fn check_no_older_values(world: &World<'_>, id: u32, base: Timestamp) {
                 };
             }
         }
-        end = end.max(Timestamp(footer.reached));
+        if name.after <= from {
+            end = end.max(Timestamp(footer.reached));
+        }
         let own = latest.entry(name).or_default();
         *own = newest.max(Timestamp(footer.reached)).max(*own);
     }
