@@ -164,7 +164,9 @@ impl Trial {
             self.cluster.run_for(REST_WITHIN_SECONDS);
             self.check_moves("shifted load", REST_WITHIN_SECONDS);
             self.stay_at_rest(15 * MINUTE);
-            self.converge_within("a forgotten load", LARGE_SHIFT_REST_WITHIN_SECONDS);
+            let seconds = self.cluster.run_to_rest(LARGE_SHIFT_REST_WITHIN_SECONDS, QUIET_SECONDS);
+            self.check_few_moves();
+            println!("the old load was forgotten after another {seconds} s");
         }
         self.outlast_failure();
     }
@@ -184,6 +186,10 @@ impl Trial {
     /// Checks that noise causes no back and forth. A node at the edge of a limit may still shed a shard.
     fn stay_at_rest(&mut self, seconds: u64) {
         self.cluster.run_for(seconds);
+        self.check_few_moves();
+    }
+
+    fn check_few_moves(&mut self) {
         let nodes = self.cluster.world.records.nodes.len() as u64;
         let moves = &self.cluster.moves_by_shard;
         assert!(self.cluster.changes() <= 2 * nodes && moves.values().all(|moves| *moves <= 4), "{moves:?}");
