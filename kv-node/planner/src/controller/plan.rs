@@ -190,7 +190,8 @@ impl<'a> ClusterState<'a> {
         let departing = self.records.nodes.values().filter(|node| self.is_departing(node.node_id));
         for node in departing.filter(|node| holds(self.records, node.node_id).is_empty()) {
             let involved = |action: &Action| {
-                runs(action) && (action.from_node_id == node.node_id || action.to_node_id == node.node_id)
+                let mut nodes = [&action.from_node_id, &action.to_node_id].into_iter().chain(&action.voter_node_ids);
+                runs(action) && nodes.any(|id| *id == node.node_id)
             };
             let next = match node.state() {
                 NodeState::Draining if !self.records.actions.values().any(involved) => NodeState::Drained,

@@ -230,30 +230,30 @@ pub fn drain(
     let after = change.applied_to(records, kv_proto::timestamp::Timestamp(0));
     let targets = PlacementCounts::of(&after);
     let mut cluster = cluster(records)?;
-    // During a move, a shard occupies one node more than it needs.
-    let shards = records.shards.values().map(|shard| after_action(records, shard));
-    for shard in shards.filter(|shard| replica_on(shard, node_id).is_some()) {
-        let shard = &shard;
-        let has_target = targets.any_free(&others(shard, node_id), &BTreeSet::new()).is_some();
-        let is_surplus = voter_nodes(shard).contains(&node_id)
+    for before in records.shards.values() {
+        // During a move, a shard occupies one node more than it needs.
+        let shard = &after_action(records, before);
+        let Some(from) = displaced_node(records, before, shard, node_id) else { continue };
+        let has_target = targets.any_free(&others(shard, from), &BTreeSet::new()).is_some();
+        let is_surplus = voter_nodes(shard).contains(&from)
             && reduced_voters(&after, shard).is_some_and(|voters| voters <= active_nodes(&after));
-        if has_target || is_surplus || spare_learner(records, shard, node_id).is_some() {
+        if has_target || is_surplus || spare_learner(&after, shard, from).is_some() {
             continue;
         }
         let id = shard.shard_id;
         if shard.replicas.len() == 1 {
-            let why = format!("shard {id} has its only replica on node {node_id} and no other active node can take it");
+            let why = format!("shard {id} has its only replica on node {from} and no other active node can take it");
             return Err(refused(why));
         }
         if !forced(force, FORCE_QUORUM) {
             let why = format!(
-                "no active node can take over the replica of shard {id} from node {node_id}, so the shard \
+                "no active node can take over the replica of shard {id} from node {from}, so the shard \
                  would have fewer replicas than its keyspace requires: add a node first"
             );
             return Err(refused_unless_forced(why, FORCE_QUORUM));
         }
         node.drain_forced = true;
-        if records.running_action(id).is_none() && has_voter_elsewhere(shard, node_id) {
+        if from == node_id && records.running_action(id).is_none() && has_voter_elsewhere(shard, node_id) {
             let force = [FORCE_QUORUM.to_owned(), BY_DRAIN.to_owned()];
             let caller = Caller { now_ms, epoch: 0, force: &force };
             let action = actions::removal(shard, node_id, cluster.next_action_id, &caller);
@@ -265,6 +265,18 @@ pub fn drain(
     }
     change.put(Record::Node(node.clone()));
     Ok((change, node, actions))
+}
+
+/// Returns the node whose replica needs a new place once `node_id` drains, given the shard `before` and `after` its
+/// running action. If the action frees `node_id`, another drain may have counted on that node.
+fn displaced_node(records: &Records, before: &Shard, after: &Shard, node_id: u64) -> Option<u64> {
+    if replica_on(after, node_id).is_some() {
+        return Some(node_id);
+    }
+    replica_on(before, node_id)?;
+    let awaits_target =
+        |id: &u64| records.nodes.get(id).is_some_and(|node| node.state() == NodeState::Draining && !node.drain_forced);
+    after.replicas.iter().map(|replica| replica.node_id).find(awaits_target)
 }
 
 /// Whether a shard keeps a voter if its replica on this node is removed.
