@@ -1,5 +1,6 @@
 //! The reserve of a full disk serves deletions, backups and administration, and the space of deleted data returns.
 
+use std::fmt::Debug;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -70,6 +71,17 @@ async fn await_deletions(node: &NodeProcess, keyspace: &str) -> Result<()> {
         let batch = BatchWriteRequest { header, operations, conditions: Vec::new() };
         raw::kv(&node.address()).await?.batch_write(batch).await?;
         Ok(())
+    })
+    .await
+}
+
+/// Repeats a Redis command while it is refused for the reason that [`await_deletions`] describes. A node that knows of no
+/// full peer yet passes that wait, and may learn of the followers first. Returns any other result.
+async fn unless_blocked<T: Debug, F: Future<Output = T>>(send: impl Fn() -> F) -> Result<T> {
+    wait::until("the nodes to know of all full disks", TIMEOUT, || async {
+        let result = send().await;
+        ensure!(!format!("{result:?}").contains("cannot commit"), "{result:?}");
+        Ok(result)
     })
     .await
 }
@@ -288,16 +300,23 @@ async fn far_below_disk_free_min_redis_deletions_work_and_an_import_waits() -> R
     ensure!(expired.is_err(), "changing the expiry copied a value into the remaining reserve");
     ensure!(client.delete("expiring").await?.existed, "the key was not deleted");
 
-    let (grown, popped) = tokio::join!(redis.execute(["RPUSH", "list", "c"]), redis.execute(["LPOP", "list"]));
+    let execute = |line: &'static str| {
+        let redis = &redis;
+        unless_blocked(move || async move { redis.execute(line.split(' ')).await })
+    };
+    let (grown, popped) = tokio::try_join!(execute("RPUSH list c"), execute("LPOP list"))?;
     ensure!(format!("{grown:?}").contains("READONLY"), "{grown:?}");
     ensure!(popped? == Reply::Bulk("a".into()));
     for (line, count) in [("HDEL hash a", 1), ("DEL a b", 2), ("UNLINK c", 1), ("LLEN list", 1)] {
-        ensure!(redis.execute(line.split(' ')).await? == Reply::Integer(count), "{line}");
+        ensure!(execute(line).await?? == Reply::Integer(count), "{line}");
     }
-    let mut connection = BufStream::new(TcpStream::connect(&redis_ports[0]).await?);
-    connection.write_all(b"FLUSHALL\r\n").await?;
-    connection.flush().await?;
-    let reply = connection.lines().next_line().await?;
+    let flush = || async {
+        let mut connection = BufStream::new(TcpStream::connect(&redis_ports[0]).await?);
+        connection.write_all(b"FLUSHALL\r\n").await?;
+        connection.flush().await?;
+        connection.lines().next_line().await
+    };
+    let reply = unless_blocked(flush).await??;
     ensure!(reply.as_deref() == Some("+OK"), "{reply:?}");
     ensure!(redis.execute(["DBSIZE"]).await? == Reply::Integer(0));
 
