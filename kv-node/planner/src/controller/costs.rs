@@ -9,6 +9,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::observed::{Cores, Group, Machine};
+use crate::edits::membership::is_provisional;
 
 /// CPU cores of every node.
 pub(super) const CORES: u32 = 4;
@@ -125,7 +126,7 @@ impl Costs {
             let bytes = self.bytes(shard.shard_id);
             for replica in &shard.replicas {
                 // A copy takes its space only as it finishes.
-                if !shard.provisional_replica_ids.contains(&replica.replica_id)
+                if !is_provisional(shard, replica)
                     && let Some(machine) = machines.get_mut(&replica.node_id)
                 {
                     machine.disk_free = machine.disk_free.saturating_sub(bytes);

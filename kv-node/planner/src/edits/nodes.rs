@@ -31,7 +31,6 @@ use super::{
     voter_nodes,
 };
 use crate::placement::PlacementCounts;
-use crate::zones::others;
 
 /// Retry hint for a new node that waits until no shard needs the member at its address.
 const JOIN_RETRY_BACKOFF: Duration = Duration::from_secs(1);
@@ -203,8 +202,8 @@ pub fn replaced<'a>(records: &'a Records, request: &JoinRequest) -> Option<&'a N
     there.max_by_key(|other| other.moved_ms.max(other.joined_ms))
 }
 
-/// Starts draining a node. Refused if no other node can host one of its replicas, unless forced: then the shard
-/// continues with fewer replicas. A running drain can be forced later.
+/// Starts draining a node. Refused if no other node can host one of its replicas, or if a running drain needs this node
+/// as a target, unless forced: then the shard continues with fewer replicas. A running drain can be forced later.
 pub fn drain(
     records: &Records,
     node_id: u64,
@@ -230,16 +229,14 @@ pub fn drain(
     let after = change.applied_to(records, kv_proto::timestamp::Timestamp(0));
     let targets = PlacementCounts::of(&after);
     let mut cluster = cluster(records)?;
-    for before in records.shards.values() {
+    let busy: BTreeSet<u64> = records.actions.values().filter(|action| runs(action)).map(|it| it.shard_id).collect();
+    let is_affected = |shard: &&Shard| {
+        busy.contains(&shard.shard_id) || shard.replicas.iter().any(|replica| awaits_targets(&after, replica.node_id))
+    };
+    for before in records.shards.values().filter(is_affected) {
         // During a move, a shard occupies one node more than it needs.
         let shard = &after_action(records, before);
-        let Some(from) = displaced_node(records, before, shard, node_id) else { continue };
-        let has_target = targets.any_free(&others(shard, from), &BTreeSet::new()).is_some();
-        let is_surplus = voter_nodes(shard).contains(&from)
-            && reduced_voters(&after, shard).is_some_and(|voters| voters <= active_nodes(&after));
-        if has_target || is_surplus || spare_learner(&after, shard, from).is_some() {
-            continue;
-        }
+        let Some(from) = unplaced_node(&after, &targets, shard, node_id) else { continue };
         let id = shard.shard_id;
         if shard.replicas.len() == 1 {
             let why = format!("shard {id} has its only replica on node {from} and no other active node can take it");
@@ -267,16 +264,30 @@ pub fn drain(
     Ok((change, node, actions))
 }
 
-/// Returns the node whose replica needs a new place once `node_id` drains, given the shard `before` and `after` its
-/// running action. If the action frees `node_id`, another drain may have counted on that node.
-fn displaced_node(records: &Records, before: &Shard, after: &Shard, node_id: u64) -> Option<u64> {
-    if replica_on(after, node_id).is_some() {
-        return Some(node_id);
+/// Whether a node's drain ends only when other nodes have taken all its replicas.
+fn awaits_targets(records: &Records, node_id: u64) -> bool {
+    records.nodes.get(&node_id).is_some_and(|node| node.state() == NodeState::Draining && !node.drain_forced)
+}
+
+/// Returns a draining node whose replica of a shard no node can take. Each drain needs a target of its own, and those
+/// that began before the drain of `newest` choose first.
+fn unplaced_node(records: &Records, targets: &PlacementCounts, shard: &Shard, newest: u64) -> Option<u64> {
+    let mut taken: BTreeSet<u64> = shard.replicas.iter().map(|replica| replica.node_id).collect();
+    let mut draining: Vec<u64> = taken.iter().copied().filter(|node| awaits_targets(records, *node)).collect();
+    draining.sort_by_key(|node| *node == newest);
+    let has_surplus = reduced_voters(records, shard).is_some_and(|voters| voters <= active_nodes(records));
+    let mut rest = shard.clone();
+    let mut unplaced = None;
+    for from in draining.into_iter().filter(|node| !(has_surplus && voter_nodes(shard).contains(node))) {
+        if let Some(learner) = spare_learner(records, &rest, from) {
+            rest.replicas.retain(|replica| replica.node_id != learner);
+        } else if let Some(target) = targets.any_free(&taken, &BTreeSet::new()) {
+            taken.insert(target);
+        } else {
+            unplaced = Some(from);
+        }
     }
-    replica_on(before, node_id)?;
-    let awaits_target =
-        |id: &u64| records.nodes.get(id).is_some_and(|node| node.state() == NodeState::Draining && !node.drain_forced);
-    after.replicas.iter().map(|replica| replica.node_id).find(awaits_target)
+    unplaced
 }
 
 /// Whether a shard keeps a voter if its replica on this node is removed.

@@ -18,7 +18,7 @@ use kv_proto::pb::admin::v1::{Action, ActionKind, Node, NodeState, ReplicaRole, 
 use crate::controller::cluster_state::ClusterState;
 use crate::controller::observed::CpuLoad;
 use crate::edits::levels::of_cluster;
-use crate::edits::membership::DesiredMembership;
+use crate::edits::membership::{DesiredMembership, is_provisional};
 use crate::placement::{is_for_leaders, quota, weight};
 
 /// A position in [`Model::nodes`].
@@ -282,7 +282,7 @@ impl<'a> Model<'a> {
             node.count(MoveKind::Replica, shard.keyspace, 1);
             node.used = node.used.plus(1.0, shard.follower_cost);
             let here = shard.record.replicas.iter().find(|replica| replica.node_id == node.record.node_id);
-            if here.is_none_or(|replica| shard.record.provisional_replica_ids.contains(&replica.replica_id)) {
+            if here.is_none_or(|replica| is_provisional(shard.record, replica)) {
                 node.room = node.room.saturating_sub(shard.bytes);
             }
         }
@@ -291,7 +291,7 @@ impl<'a> Model<'a> {
         }
         // A disk's capacity is its free space and the data that is on it already.
         for replica in &shard.record.replicas {
-            let has_data = !shard.record.provisional_replica_ids.contains(&replica.replica_id);
+            let has_data = !is_provisional(shard.record, replica);
             if let Some(node) = self.index_of(replica.node_id).filter(|_| has_data) {
                 self[node].capacity.disk += shard.follower_cost.disk;
             }
