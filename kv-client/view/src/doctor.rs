@@ -382,16 +382,16 @@ impl<'a> ClusterState<'a> {
         human::list(&nodes.iter().map(|node| self.name(*node)).collect::<Vec<_>>())
     }
 
+    fn takes_replicas(&self, id: u64) -> bool {
+        let Some((node, Some(status))) = self.nodes.get(&id) else { return false };
+        self.assessment.node(id) == NodeHealth::Up && node.state() == NodeState::Active && !status.read_only
+    }
+
     /// Nodes that can take a replica of a shard, emptiest first.
     fn candidates(&self, listing: &ShardListing) -> Vec<u64> {
         let holders: BTreeSet<u64> = replicas_of(listing).map(|replica| replica.node_id).collect();
-        let fit = |(id, (node, status)): (&u64, &(&Node, Option<&NodeStatus>))| {
-            let status = (*status)?;
-            let is_up = self.assessment.node(*id) == NodeHealth::Up;
-            let fits = is_up && node.state() == NodeState::Active && !status.read_only && !holders.contains(id);
-            fits.then_some((status.replicas.len(), *id))
-        };
-        let mut candidates: Vec<(usize, u64)> = self.nodes.iter().filter_map(fit).collect();
+        let fitting = self.nodes.keys().copied().filter(|id| self.takes_replicas(*id) && !holders.contains(id));
+        let mut candidates: Vec<_> = fitting.filter_map(|id| Some((self.status(id)?.replicas.len(), id))).collect();
         candidates.sort_unstable();
         candidates.into_iter().map(|(_, id)| id).collect()
     }

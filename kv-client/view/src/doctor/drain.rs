@@ -2,7 +2,7 @@
 //!
 //! Invariant: a drain is suggested only if the cluster would accept and finish it, if necessary after adding a node.
 
-use kv_proto::pb::admin::v1::{NodeState, ShardListing};
+use kv_proto::pb::admin::v1::{ActionKind, NodeState, ShardListing};
 
 use super::{ClusterState, Help, help, replicas_of};
 use crate::shards::is_catalog;
@@ -20,16 +20,23 @@ pub(super) fn steps(cluster: &ClusterState<'_>, node: u64, when: &str) -> Vec<He
         return Vec::new();
     }
     let drain = format!("kvctl node drain {node}");
-    if held.iter().all(|listing| cluster.has_target(listing)) {
+    if held.iter().all(|listing| cluster.has_target(listing) || move_frees_node(cluster, listing)) {
         return vec![help(format!("{when} move its replicas to other nodes"), drain)];
     }
     let add = format!("{when} add a node, because no other node can take its replicas");
     vec![help(add, cluster.add_node()), help("and then", drain)]
 }
 
+/// Returns whether a running move of the shard leaves a node that can take one of its replicas afterwards.
+fn move_frees_node(cluster: &ClusterState<'_>, listing: &ShardListing) -> bool {
+    let shard_id = listing.shard.as_ref().map(|shard| shard.shard_id);
+    let mut moves = cluster.running.iter().filter(|action| action.kind() == ActionKind::MoveReplica);
+    moves.any(|action| Some(action.shard_id) == shard_id && cluster.takes_replicas(action.from_node_id))
+}
+
 #[cfg(test)]
 mod tests {
-    use kv_proto::pb::admin::v1::StorageStatus;
+    use kv_proto::pb::admin::v1::{Action, ActionState, Replica, ReplicaRole, StorageStatus};
 
     use super::super::Facts;
     use super::super::tests::{healthy, kill, node, status, text};
@@ -59,6 +66,19 @@ mod tests {
         facts.nodes.push(node(4));
         assert_advice(&facts, &[DRAIN]);
         facts.shards[5].replicas[0].data_bytes = 20 << 30;
+        assert_advice(&facts, &[ADD_NODE, DRAIN]);
+    }
+
+    #[test]
+    fn a_drain_can_count_on_the_source_of_a_running_move() {
+        let mut facts = healthy();
+        facts.nodes.push(node(4));
+        let shard = facts.shards[1].shard.as_mut().unwrap();
+        shard.replicas.push(Replica { replica_id: 4, node_id: 4, role: ReplicaRole::Learner.into() });
+        let (shard_id, kind, state) = (shard.shard_id, ActionKind::MoveReplica.into(), ActionState::Running.into());
+        facts.actions = vec![Action { shard_id, kind, state, from_node_id: 2, to_node_id: 4, ..Default::default() }];
+        assert_advice(&facts, &[DRAIN]);
+        facts.nodes[1].node.as_mut().unwrap().set_state(NodeState::Draining);
         assert_advice(&facts, &[ADD_NODE, DRAIN]);
     }
 
