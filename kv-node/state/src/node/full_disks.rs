@@ -69,9 +69,14 @@ impl NodeShared {
     #[must_use]
     pub fn disk_level(&self, node: NodeId) -> DiskLevel {
         let level = self.full_disks.load().get(&node).copied();
-        // Heartbeats report the end of a shortage sooner than the next poll.
-        let is_current = || node == self.node() || !self.host.context().transport().has_room(node);
-        level.filter(|_| is_current()).unwrap_or(DiskLevel::Plenty)
+        if node == self.node() {
+            return level.unwrap_or(DiskLevel::Plenty);
+        }
+        // Heartbeats report the start and the end of a shortage sooner than the next poll. Followers also decide by
+        // them whether their leader may use their reserve.
+        let transport = self.host.context().transport();
+        let is_short = transport.alive(node) && !transport.has_room(node);
+        if is_short { level.unwrap_or(DiskLevel::Low) } else { DiskLevel::Plenty }
     }
 
     pub(super) fn record_disk_level(&self, node: NodeId, level: DiskLevel) {

@@ -9,8 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_client::latest::waiting_for_disk_space;
 use kv_client::{Client, Keyspace, Reply};
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::v1::write_operation::Operation;
-use kv_proto::pb::v1::{BatchWriteRequest, DeleteOperation, DeleteRequest, RequestHeader, WriteOperation};
+use kv_proto::pb::v1::{DeleteRequest, RequestHeader};
 use kv_tests::clients::admin::Admin;
 use kv_tests::clients::kvctl::expect;
 use kv_tests::clients::raw::{self, header};
@@ -61,22 +60,9 @@ async fn refusal(node: &NodeProcess) -> Result<String> {
     .await
 }
 
-/// Waits until a node coordinates a deletion in all shards of a keyspace. It refuses one while it knows that a shard's
-/// followers are full, but has not yet learnt that the leader is full too, and that they therefore use their reserve.
-async fn await_deletions(node: &NodeProcess, keyspace: &str) -> Result<()> {
-    wait::until("a deletion across shards to be accepted", TIMEOUT, || async {
-        let delete = |number: u8| Operation::Delete(DeleteOperation { key: format!("missing/{number}").into() });
-        let operations = (0..32).map(|number| WriteOperation { operation: Some(delete(number)) }).collect();
-        let header = header().map(|header| RequestHeader { keyspace: keyspace.to_owned(), ..header });
-        let batch = BatchWriteRequest { header, operations, conditions: Vec::new() };
-        raw::kv(&node.address()).await?.batch_write(batch).await?;
-        Ok(())
-    })
-    .await
-}
-
-/// Repeats a Redis command while it is refused for the reason that [`await_deletions`] describes. A node that knows of no
-/// full peer yet passes that wait, and may learn of the followers first. Returns any other result.
+/// Repeats a Redis command while a node refuses it because a shard's followers are full. Nodes notice their shortage at
+/// different times, and followers use their reserve only after a heartbeat has reported that their leader is full too.
+/// Returns any other result.
 async fn unless_blocked<T: Debug, F: Future<Output = T>>(send: impl Fn() -> F) -> Result<T> {
     wait::until("the nodes to know of all full disks", TIMEOUT, || async {
         let result = send().await;
@@ -291,9 +277,6 @@ async fn far_below_disk_free_min_redis_deletions_work_and_an_import_waits() -> R
     run(&endpoints, "settings set disk_free_min=1000TiB").await?;
     for node in cluster.nodes() {
         refusal(node).await?;
-    }
-    for node in cluster.nodes() {
-        await_deletions(node, "redis0").await?;
     }
 
     let expired = client.expire("expiring", Duration::from_secs(600)).timeout(Duration::from_secs(2)).await;
