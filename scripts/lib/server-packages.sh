@@ -21,7 +21,7 @@ pack_server() {
     name="$(server_name)"
     reported="$("$KV_BINARIES/kv-node" --version)"
     [[ "${reported%+*}" == "kv-node ${VERSION%+*}" ]] || die "$KV_BINARIES has '$reported', but the source is version ${VERSION%+*}"
-    [[ "$reported" == *"+$(git rev-parse --short=10 HEAD)" ]] || note "'$reported' does not name the commit that the other files come from"
+    [[ "$reported" == *"+$(program_commit)" ]] || note "'$reported' does not name the last commit that changed the programs"
     ! grep -q FAILPOINTS_SEEN "$KV_BINARIES/kv-node" ||
         die "$KV_BINARIES/kv-node is a local build, which contains failpoints: use the programs of scripts/dist or cargo install"
     gather "$KV_BINARIES" "$WORK/$name"

@@ -36,6 +36,14 @@ export RUST_LIB_BACKTRACE="${RUST_LIB_BACKTRACE:-0}"
 CODE_FILES=(. ':!*.md' ':!docs' ':!tests/proof')
 # The code that only tests the product.
 WITHOUT_TESTS=(':!tests' ':!scripts/proof' ':!scripts/lib/check.sh' ':!scripts/results' ':!scripts/mutants' ':!scripts/sim')
+# The files that kv-node and kvctl are built from.
+PROGRAM_FILES=('*Cargo.toml' Cargo.lock .cargo scripts/{dist,rocksdb} 'kv-*' ':!*.md' ':!kv-*/tests/*' ':!kv-*[/_]tests.rs')
+PROGRAM_FILES+=(':!kv-client/'{spec,python,typescript,go,java})
+
+# Prints the last commit that changed the programs, or nothing outside a clone.
+program_commit() {
+    git -C "$ROOT" log -1 --format=%H -- "${PROGRAM_FILES[@]}" 2>/dev/null | cut -c 1-10 || true
+}
 
 # code_hash [PATHSPEC...]: a hash of the code as it is now, committed or not. Unlike a commit id, it survives a rebase and a
 # commit of results.

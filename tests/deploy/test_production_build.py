@@ -67,8 +67,8 @@ class ProductionBuild(ScriptSandbox):
 
     def test_kvctl_is_built_once_without_a_profile_and_the_node_twice(self) -> None:
         self.assertEqual(self.builds, RECORDING)
-        self.assertEqual(self.program("kvctl"), "# first [] from git")
-        self.assertRegex(self.program("kv-node"), "] from git$")
+        self.assertEqual(self.program("kvctl"), f"# first [] {self.first[:10]}")
+        self.assertRegex(self.program("kv-node"), f"] {self.first[:10]}$")
         self.assertEqual(self.take_calls("rocksdb"), ["--production"])
         self.assertRegex(self.output, "/production/kv-node\n.*/production/kvctl\n")
 
@@ -82,6 +82,18 @@ class ProductionBuild(ScriptSandbox):
         self.assertEqual(self.builds, REUSING)
         self.assertIn(f"reusing the profile of commit {self.first[:10]} for {second[:10]}", self.output)
         self.assertRegex(self.program("kv-node"), "^# second .* named$")
+
+    def test_a_commit_of_only_tests_and_docs_leaves_the_programs_unchanged(self) -> None:
+        before = self.program("kv-node"), self.program("kvctl")
+        for name in ("docs/a.md", "tests/a.rs", "kv-node/README.md", "kv-raft/tests/a.rs", "kv-raft/src/a/tests.rs"):
+            self.write(name, "new")
+        self.commit()
+        self.assertFalse(self.records("--fresh-profile"))
+        self.assertEqual((self.program("kv-node"), self.program("kvctl")), before)
+        self.write("kv-raft/src/a.rs", "new")
+        changed = self.commit()
+        self.records()
+        self.assertRegex(self.program("kv-node"), f"] {changed[:10]}$")
 
     def test_a_fresh_profile_is_recorded_unless_the_code_is_the_same(self) -> None:
         self.write("source", "second")
