@@ -30,6 +30,11 @@ fn a_drain_counts_the_replicas_that_a_running_action_leaves() {
 }
 
 #[test]
+fn two_drains_cannot_count_on_the_same_spare_node() {
+    run("two_drains_need_two_targets");
+}
+
+#[test]
 fn a_force_covers_its_whole_drain_and_nothing_later() {
     run("a_force_ends_with_its_drain");
 }

@@ -202,8 +202,8 @@ pub fn replaced<'a>(records: &'a Records, request: &JoinRequest) -> Option<&'a N
     there.max_by_key(|other| other.moved_ms.max(other.joined_ms))
 }
 
-/// Starts draining a node. Refused if no other node can host one of its replicas, or if a running drain needs this node
-/// as a target, unless forced: then the shard continues with fewer replicas. A running drain can be forced later.
+/// Starts draining a node. Refused if no other node can host one of its replicas, unless forced: then the shard
+/// continues with fewer replicas. A running drain can be forced later.
 pub fn drain(
     records: &Records,
     node_id: u64,
@@ -230,12 +230,13 @@ pub fn drain(
     let targets = PlacementCounts::of(&after);
     let mut cluster = cluster(records)?;
     let busy: BTreeSet<u64> = records.actions.values().filter(|action| runs(action)).map(|it| it.shard_id).collect();
-    let is_affected = |shard: &&Shard| {
-        busy.contains(&shard.shard_id) || shard.replicas.iter().any(|replica| awaits_targets(&after, replica.node_id))
-    };
-    for before in records.shards.values().filter(is_affected) {
-        // During a move, a shard occupies one node more than it needs.
+    let holds_node = |shard: &Shard| replica_on(shard, node_id).is_some();
+    for before in records.shards.values().filter(|shard| holds_node(shard) || busy.contains(&shard.shard_id)) {
+        // During a move, a shard occupies one node more than it needs. Another drain may count on the move's source.
         let shard = &after_action(records, before);
+        if !holds_node(before) && !holds_node(shard) {
+            continue;
+        }
         let Some(from) = unplaced_node(&after, &targets, shard, node_id) else { continue };
         let id = shard.shard_id;
         if shard.replicas.len() == 1 {
