@@ -11,11 +11,11 @@ use bytes::Bytes;
 use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::levels::LEASES;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{MembershipError, ProposeError, ReadError, Replica};
 use crate::admin_command::{AdminCommand, Split};
-use crate::data_engine::DataError;
+use crate::data_engine::{DataError, ReadKeys};
 use crate::failpoint;
 
 /// How long to wait for the shard to have no unresolved cross-shard transactions.
@@ -36,6 +36,8 @@ impl Replica {
 
     /// A key that has half of the shard's data on either side, or nearly; None if there are fewer than two keys.
     pub async fn middle(&self) -> Result<Option<Bytes>, DataError> {
+        // A transaction is acknowledged before its keys are applied, and they may be all that the shard has.
+        let _ = timeout(UNLOCK_TIMEOUT, self.settled(ReadKeys::Range(&KeyRange::all()), None)).await;
         let view = self.context.data.view(self.shard)?;
         let found = crate::blocking::spawn_blocking(move || view.middle()).await;
         found.unwrap_or_else(|stopped| Err(DataError::Failed(stopped.to_string())))

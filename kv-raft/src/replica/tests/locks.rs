@@ -80,3 +80,28 @@ async fn the_deletion_of_an_expired_key_has_priority_until_its_lock_is_released(
     assert!(!replica.has_waiting_readers());
     end(context, replica).await;
 }
+
+/// The client may know of the commit already.
+#[tokio::test]
+async fn the_choice_of_a_split_key_waits_for_the_keys_of_a_prepared_transaction() {
+    let directory = tempfile::tempdir().unwrap();
+    let context = context(&engines(directory.path()), &Timing::default());
+    context.follow_level(NEWEST, NEWEST).await.unwrap();
+    let replica = lead(&context).await;
+    let tag = SessionTag { client: ClientId(1), sequence: Sequence(1), lowest_unfinished: Sequence(1) };
+    let participants = encode_participants(&[ShardId(99), replica.shard()]);
+    let propose = |operations| {
+        replica.propose(EncodedCommand::new(&Command { session: Some(tag), conditions: Vec::new(), operations }))
+    };
+    let put = |key: &'static [u8]| Operation::Put { key, value: b"v" };
+    let prepare = Step::Prepare { participants: &participants, began: Timestamp(1), latest: Timestamp::MAX };
+    let prepared = propose(vec![Operation::Step(prepare), put(b"a"), put(b"b")]).await.unwrap();
+    let Reply::Prepared(prepared) = prepared else { panic!("{prepared:?}") };
+
+    let mut middle = Box::pin(replica.middle());
+    assert!((&mut middle).now_or_never().is_none());
+    let commit = Some(Commit { at: prepared.commit, otherwise: false });
+    propose(vec![Operation::Step(Step::Finish { commit })]).await.unwrap();
+    assert_eq!(middle.await.unwrap().as_deref(), Some(&b"b"[..]));
+    end(context, replica).await;
+}
