@@ -63,6 +63,11 @@ class ContinuousIntegration(ScriptSandbox):
             self.assertEqual(self.bash(".ci/run", exit_code, FAILING=failing), 2 * "base []\n")
             self.assertEqual(self.take_calls("test"), ["", "rest"])
 
+    def test_a_failed_run_ends_with_the_errors_of_the_rust_tests(self) -> None:
+        log = "  Summary [ 9s] 2 tests run\n  FAIL one\n  stderr\n    Error: the cause\n"
+        self.write(".cache/kv/ci/target/logs/gate/cluster.log", log, self.home)
+        self.assertTrue(self.bash(".ci/run", 1, FAILING="").endswith("base []\n    Error: the cause\n"))
+
     def test_the_base_may_be_a_branch_that_the_clean_checkout_lacks(self) -> None:
         self.assertIn("base []", self.bash(".ci/run", TEST_BASE="origin/main"))
         self.write("change", "")
