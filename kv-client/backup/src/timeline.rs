@@ -327,3 +327,39 @@ fn damages(segments: &[Segment]) -> Vec<(Timestamp, String)> {
     };
     segments.iter().zip(next_of_writer(segments)).enumerate().filter_map(damage).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::segment::{End, Link};
+
+    /// Segment `sequence` of one writer covers ten timestamps. Changes of its first three may be in its predecessor.
+    fn timeline(sequences: &[u64]) -> Timeline {
+        let segment = |&sequence: &u64| {
+            let at = |offset: u64| Timestamp(10 * sequence + offset);
+            let link = Link { sequence, complete_after: at(3), key_id: None };
+            Segment {
+                name: SegmentName { after: at(0), writer: 1, link: Some(link) },
+                files: 1,
+                last_number: 1,
+                complete_after: Some(link.complete_after),
+                end: Some(End { reached: at(10), holds_until: Some(at(13)), files: 1 }),
+                ..Segment::default()
+            }
+        };
+        let listing = Listing { segments: sequences.iter().map(segment).collect(), ..Listing::default() };
+        Timeline::of(String::new(), listing, Vec::new(), Timestamp(0))
+    }
+
+    #[test]
+    fn a_restore_reads_the_previous_segment_only_if_it_may_hold_changes_after_the_backup() {
+        let segments_read = |backup| timeline(&[1, 2]).files(Timestamp(backup), Timestamp(30)).segments.len();
+        assert_eq!([segments_read(22), segments_read(23)], [2, 1]);
+    }
+
+    #[test]
+    fn a_segment_without_its_predecessor_counts_only_from_where_it_is_complete() {
+        let reached = |sequences: &[u64], backup| timeline(sequences).reach(Timestamp(backup)).reached.0;
+        assert_eq!([reached(&[1, 2], 22), reached(&[2], 22), reached(&[2], 23)], [30, 22, 30]);
+    }
+}
