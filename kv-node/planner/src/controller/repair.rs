@@ -96,7 +96,9 @@ impl<'a> ClusterState<'a> {
             let reason = format!("node {from} has been {condition} for {minutes} minutes");
             return Some(Action { reason, ..movement(shard, from, to, action_id, &caller) });
         }
-        if let Some(from) = shard.replicas.iter().map(|replica| replica.node_id).filter(leaves).min() {
+        let departing = || shard.replicas.iter().map(|replica| replica.node_id).filter(leaves);
+        // A forced drain can end without a target, so it chooses last.
+        if let Some(from) = departing().min_by_key(|node| (self.is_drain_forced(*node), *node)) {
             let is_lost = self.state(from) == NodeState::Lost;
             let reason =
                 if is_lost { format!("the data of node {from} is lost") } else { format!("node {from} is draining") };
@@ -106,8 +108,12 @@ impl<'a> ClusterState<'a> {
             }
             let force = [FORCE_QUORUM.to_owned(), BY_DRAIN.to_owned()];
             let caller = Caller { force: &force, ..caller };
-            let is_forced = self.is_drain_forced(from) && has_voter_elsewhere(shard, from);
-            return is_forced.then(|| Action { reason, ..removal(shard, from, action_id, &caller) });
+            // The remaining voters may need `from` for their majority.
+            let may_leave =
+                |node: &u64| (*node == from || self.is_in_service(from)) && has_voter_elsewhere(shard, *node);
+            let forced = departing().filter(|node| self.is_drain_forced(*node)).min().filter(may_leave)?;
+            let reason = format!("node {forced} is draining");
+            return Some(Action { reason, ..removal(shard, forced, action_id, &caller) });
         }
         if let Some(wrong) = shard.replicas.iter().find(|replica| self.is_damaged(shard, replica.replica_id)) {
             let reason = format!("the content of its replica on node {} differs from the others", wrong.node_id);

@@ -251,7 +251,10 @@ pub fn drain(
             return Err(refused_unless_forced(why, FORCE_QUORUM));
         }
         node.drain_forced = true;
-        if from == node_id && records.running_action(id).is_none() && has_voter_elsewhere(shard, node_id) {
+        // Otherwise the controller removes the replica later. It first replaces other nodes, which may be down.
+        let leaves_alone =
+            shard.replicas.iter().all(|on| (on.node_id == node_id) == awaits_targets(&after, on.node_id));
+        if from == node_id && leaves_alone && !busy.contains(&id) && has_voter_elsewhere(shard, node_id) {
             let force = [FORCE_QUORUM.to_owned(), BY_DRAIN.to_owned()];
             let caller = Caller { now_ms, epoch: 0, force: &force };
             let action = actions::removal(shard, node_id, cluster.next_action_id, &caller);
@@ -265,21 +268,23 @@ pub fn drain(
     Ok((change, node, actions))
 }
 
-/// Whether a node's drain ends only when other nodes have taken all its replicas.
+/// Whether a node can leave only when other nodes have taken all its replicas.
 fn awaits_targets(records: &Records, node_id: u64) -> bool {
-    records.nodes.get(&node_id).is_some_and(|node| node.state() == NodeState::Draining && !node.drain_forced)
+    let awaits =
+        |node: &Node| node.state() == NodeState::Lost || (node.state() == NodeState::Draining && !node.drain_forced);
+    records.nodes.get(&node_id).is_some_and(awaits)
 }
 
-/// Returns a draining node whose replica of a shard no node can take. Each drain needs a target of its own, and those
-/// that began before the drain of `newest` choose first.
+/// Returns a departing node whose replica of a shard no node can take. Each needs a target of its own, and `newest`
+/// chooses last.
 fn unplaced_node(records: &Records, targets: &PlacementCounts, shard: &Shard, newest: u64) -> Option<u64> {
     let mut taken: BTreeSet<u64> = shard.replicas.iter().map(|replica| replica.node_id).collect();
-    let mut draining: Vec<u64> = taken.iter().copied().filter(|node| awaits_targets(records, *node)).collect();
-    draining.sort_by_key(|node| *node == newest);
+    let mut departing: Vec<u64> = taken.iter().copied().filter(|node| awaits_targets(records, *node)).collect();
+    departing.sort_by_key(|node| *node == newest);
     let has_surplus = reduced_voters(records, shard).is_some_and(|voters| voters <= active_nodes(records));
     let mut rest = shard.clone();
     let mut unplaced = None;
-    for from in draining.into_iter().filter(|node| !(has_surplus && voter_nodes(shard).contains(node))) {
+    for from in departing.into_iter().filter(|node| !(has_surplus && voter_nodes(shard).contains(node))) {
         if let Some(learner) = spare_learner(records, &rest, from) {
             rest.replicas.retain(|replica| replica.node_id != learner);
         } else if let Some(target) = targets.any_free(&taken, &BTreeSet::new()) {
