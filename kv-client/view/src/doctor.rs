@@ -396,14 +396,13 @@ impl<'a> ClusterState<'a> {
         candidates.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Returns whether the placement controller finds a node for another replica of a shard. That node needs space for
+    /// Counts the nodes that the placement controller finds for another replica of a shard. Such a node needs space for
     /// several replicas of this size.
-    fn has_target(&self, listing: &ShardListing) -> bool {
+    fn target_count(&self, listing: &ShardListing) -> usize {
         let bytes = listing.replicas.iter().map(|replica| replica.data_bytes).max().unwrap_or_default();
-        let mut candidates = self.candidates(listing).into_iter().filter_map(|node| self.status(node));
-        candidates.any(|status| {
-            status.disk_free_bytes.saturating_sub(status.disk_free_min_bytes) >= bytes.saturating_mul(REPLICAS_ROOM)
-        })
+        let candidates = self.candidates(listing).into_iter().filter_map(|node| self.status(node));
+        let free = candidates.map(|status| status.disk_free_bytes.saturating_sub(status.disk_free_min_bytes));
+        free.filter(|free| *free >= bytes.saturating_mul(REPLICAS_ROOM)).count()
     }
 
     /// Returns whether every shard keeps its quorum without this node, and a majority of all nodes is reachable.

@@ -20,18 +20,25 @@ pub(super) fn steps(cluster: &ClusterState<'_>, node: u64, when: &str) -> Vec<He
         return Vec::new();
     }
     let drain = format!("kvctl node drain {node}");
-    if held.iter().all(|listing| cluster.has_target(listing) || move_frees_node(cluster, listing)) {
+    if held.iter().all(|listing| has_unclaimed_target(cluster, listing)) {
         return vec![help(format!("{when} move its replicas to other nodes"), drain)];
     }
     let add = format!("{when} add a node, because no other node can take its replicas");
     vec![help(add, cluster.add_node()), help("and then", drain)]
 }
 
-/// Returns whether a running move of the shard leaves a node that can take one of its replicas afterwards.
-fn move_frees_node(cluster: &ClusterState<'_>, listing: &ShardListing) -> bool {
+/// Returns whether a node is left for one more replica of a shard, after those of draining and lost nodes. A running
+/// move frees its source.
+fn has_unclaimed_target(cluster: &ClusterState<'_>, listing: &ShardListing) -> bool {
     let shard_id = listing.shard.as_ref().map(|shard| shard.shard_id);
     let mut moves = cluster.running.iter().filter(|action| action.kind() == ActionKind::MoveReplica);
-    moves.any(|action| Some(action.shard_id) == shard_id && cluster.takes_replicas(action.from_node_id))
+    let source = moves.find(|action| Some(action.shard_id) == shard_id).map(|action| action.from_node_id);
+    let staying = replicas_of(listing).filter(|replica| Some(replica.node_id) != source);
+    let claims = staying.filter_map(|replica| cluster.nodes.get(&replica.node_id)).filter(|(node, _)| {
+        node.state() == NodeState::Lost || (node.state() == NodeState::Draining && !node.drain_forced)
+    });
+    let freed = usize::from(source.is_some_and(|node| cluster.takes_replicas(node)));
+    cluster.target_count(listing) + freed > claims.count()
 }
 
 #[cfg(test)]
@@ -80,6 +87,16 @@ mod tests {
         assert_advice(&facts, &[DRAIN]);
         facts.nodes[1].node.as_mut().unwrap().set_state(NodeState::Draining);
         assert_advice(&facts, &[ADD_NODE, DRAIN]);
+    }
+
+    #[test]
+    fn a_drain_cannot_count_on_the_target_of_another() {
+        let mut facts = healthy();
+        facts.nodes.push(node(4));
+        facts.nodes[1].node.as_mut().unwrap().set_state(NodeState::Draining);
+        assert_advice(&facts, &[ADD_NODE, DRAIN]);
+        facts.nodes.push(node(5));
+        assert_advice(&facts, &[DRAIN]);
     }
 
     #[test]

@@ -135,7 +135,8 @@ fn outlook(cluster: &ClusterState<'_>, id: u64, shards: &[&ShardListing], silenc
         return Some(format!("{never} while half of the nodes or more are unreachable"));
     }
     let safe = shards.iter().filter(|listing| cluster.keeps_quorum(listing, id));
-    let (taken, left): (Vec<&ShardListing>, Vec<&ShardListing>) = safe.partition(|listing| cluster.has_target(listing));
+    let (taken, left): (Vec<&ShardListing>, Vec<&ShardListing>) =
+        safe.partition(|listing| cluster.target_count(listing) > 0);
     if taken.is_empty() {
         let why = if left.is_empty() {
             "no majority of their voters answers"
