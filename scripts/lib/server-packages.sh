@@ -50,7 +50,7 @@ gather() {
         cp --parents --no-preserve=mode -t "$2" scripts/{cluster,etcd-snapshot} scripts/lib/{common,nodes}.sh
     )
     chmod +x "$2"/scripts/{cluster,etcd-snapshot}
-    for_prebuilt_programs "$2/deploy/docker/Dockerfile" "$VERSION" "$(git -C "$ROOT" rev-parse --short=10 HEAD)"
+    for_prebuilt_programs "$2/deploy/docker/Dockerfile" "$VERSION" "$(program_commit)"
     cp -r "$2/kv-proto/proto" "$2/include"
     unlink_sources "$2"
     write_help "$2"

@@ -37,8 +37,10 @@ CODE_FILES=(. ':!*.md' ':!docs' ':!tests/proof')
 # The code that only tests the product.
 WITHOUT_TESTS=(':!tests' ':!scripts/proof' ':!scripts/lib/check.sh' ':!scripts/results' ':!scripts/mutants' ':!scripts/sim')
 # The files that kv-node and kvctl are built from.
-PROGRAM_FILES=('*Cargo.toml' Cargo.lock .cargo scripts/{dist,rocksdb} 'kv-*' ':!*.md' ':!kv-*/tests/*' ':!kv-*[/_]tests.rs')
-PROGRAM_FILES+=(':!kv-client/'{spec,python,typescript,go,java})
+PROGRAM_FILES=(Cargo.toml Cargo.lock .cargo scripts/{dist,rocksdb} 'kv-*' ':!*.md' ':!kv-*/tests/*' ':!kv-*[/_]tests.rs')
+PROGRAM_FILES+=(':!kv-client/'{examples,spec,python,typescript,go,java})
+# The golden scripts. Other directories of this name hold the product's code.
+PROGRAM_FILES+=(':!kv-*/'{controller,lock_wait,redis_rounds,router,state_machine}'/scripts/*')
 
 # Prints the last commit that changed the programs, or nothing outside a clone.
 program_commit() {

@@ -37,6 +37,7 @@ class Automation(unittest.TestCase):
 
     def test_a_local_build_is_not_packed_because_it_contains_failpoints(self) -> None:
         version = run(BINARIES / "kv-node", "--version").split()[1]
-        script = 'source "$0/common.sh"; source "$0/server-packages.sh"; gather() { exit; }; VERSION="$1" pack_server'
+        script = 'for name in common suites server-packages; do source "$0/$name.sh"; done'
+        script += '; gather() { exit; }; VERSION="$1" pack_server'
         with self.assertRaisesRegex(AssertionError, "kv-node is a local build, which contains failpoints"):
             run("bash", "-c", script, ROOT / "scripts/lib", version)
