@@ -127,6 +127,16 @@ impl Store {
         Ok(())
     }
 
+    /// Deletes the replaced files that a point read or a size estimate was the last to use. RocksDB would keep them until
+    /// its next flush or compaction, which may never come on an idle node or a full disk.
+    pub(super) fn delete_obsolete_files(&self) -> io::Result<()> {
+        if self.unreferenced_files()?.is_empty() {
+            return Ok(());
+        }
+        // RocksDB has no other call that looks for obsolete files.
+        self.db().disable_file_deletions().and_then(|()| self.db().enable_file_deletions()).map_err(io::Error::other)
+    }
+
     /// Fails if a blob file is missing. RocksDB would notice only when it reads one of its values.
     pub(super) fn check_blob_files(&self) -> Result<(), OpenError> {
         let present = self.environment().list(self.dir());

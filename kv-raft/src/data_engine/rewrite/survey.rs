@@ -74,8 +74,11 @@ impl DataEngine {
     }
 
     /// Examines new and outdated files, and returns the state of all. With `finds_stale_files`, it also reads which
-    /// storage key each uses. Blocking.
+    /// storage key each uses. It first deletes the files that RocksDB has replaced but left behind. Blocking.
     pub fn survey(&self, finds_stale_files: bool) -> io::Result<Survey> {
+        if !self.0.writing_out.is_closed() {
+            self.store().delete_obsolete_files()?;
+        }
         self.survey_for(if finds_stale_files { Purpose::Reencryption } else { Purpose::Garbage })
     }
 

@@ -1,6 +1,7 @@
 //! Rewrites return the space of garbage in real files, and change nothing that a reader can see.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -233,6 +234,31 @@ async fn a_step_that_is_aborted_at_any_write_leaves_no_file_and_a_healthy_engine
         assert!(aborts > 2 && site.bytes() < 700_000, "{aborts} aborts, {} bytes", site.bytes());
         assert_eq!(site.checksum(), expected);
         site.put(0..1, value_bytes);
+    }
+}
+
+/// In some rounds, a reader outlasts the compaction's own search for obsolete files.
+#[tokio::test]
+async fn a_survey_deletes_the_replaced_files_that_a_reader_released_last() {
+    let mut site = Site::new(Duration::ZERO);
+    for round in 0..60 {
+        site.put(0..2, SMALL_BYTES);
+        let (engine, is_compacted) = (&site.engine, AtomicBool::new(false));
+        std::thread::scope(|scope| {
+            for _ in 0..2 {
+                scope.spawn(|| {
+                    while !is_compacted.load(Ordering::Relaxed) {
+                        std::hint::black_box(engine.estimated_bytes(SHARD));
+                    }
+                });
+            }
+            let store = engine.store();
+            store.raw_db().compact_range_cf(store.raw_table(Table::Latest), None::<&[u8]>, None::<&[u8]>);
+            is_compacted.store(true, Ordering::Relaxed);
+        });
+        site.await_compactions();
+        engine.survey(false).unwrap();
+        assert_eq!(engine.usage().unwrap().unreferenced_files, 0, "round {round}");
     }
 }
 
