@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kv_proto::pb::admin::v1 as pb;
 use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
 use kv_tier::limit;
-use tonic::Request;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 use crate::clients::raw;
 use crate::wait;
@@ -96,13 +96,11 @@ impl Admin {
     /// split.
     pub async fn split_and_wait(&mut self, shard: u64, at: &str) -> Result<pb::Action> {
         let request = pb::SplitShardRequest { shard_id: shard, at: at.to_owned().into(), epoch: 0 };
-        let action = self
-            .service
-            .split_shard(with_change_timeout(request))
-            .await?
-            .into_inner()
-            .action
-            .context("the response has no action")?;
+        let send = || {
+            let (mut service, request) = (self.service.clone(), request.clone());
+            async move { service.split_shard(with_change_timeout(request)).await }
+        };
+        let action = once_idle(send).await?.into_inner().action.context("the response has no action")?;
         self.await_action(Some(action.clone())).await?;
         Ok(action)
     }
@@ -113,7 +111,11 @@ impl Admin {
         let mut tries = 1;
         loop {
             let request = pb::MergeShardsRequest { shard_id: shard, epoch: 0 };
-            let action = self.service.merge_shards(with_change_timeout(request)).await?.into_inner().action;
+            let send = || {
+                let mut service = self.service.clone();
+                async move { service.merge_shards(with_change_timeout(request)).await }
+            };
+            let action = once_idle(send).await?.into_inner().action;
             match self.await_action(action).await {
                 Err(error) if tries < MERGE_TRIES && error.to_string().contains("transactions over several shards") => {
                     tries += 1
@@ -215,6 +217,17 @@ impl Admin {
         }
         Ok(())
     }
+}
+
+/// Repeats a request while it is refused because another action runs on its shard, such as a move of the balancer.
+async fn once_idle<T, F: Future<Output = Result<T, Status>>>(send: impl Fn() -> F) -> Result<T> {
+    let response = wait::until("the shard's running action to end", ACTION_TIMEOUT + limit(CHANGE_TIMEOUT), || async {
+        match send().await {
+            Err(status) if status.message().contains("is running on shard") => Err(status.into()),
+            response => Ok(response),
+        }
+    });
+    Ok(response.await??)
 }
 
 /// Every move of a replica to a node without one, in a cluster whose nodes have the ids 1 to `nodes`.

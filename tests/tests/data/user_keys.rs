@@ -94,14 +94,7 @@ async fn every_node_lists_and_counts_only_users_keys_also_after_splits() -> Resu
     let shard = site.cluster.admin().await?.first_shard("ordered").await?;
     // The second split separates a group's definition from its positions.
     for at in ["lock:{job}:", "consumer:{mails}:"] {
-        let split = || async {
-            match site.cluster.admin().await?.split_and_wait(shard, at).await {
-                // The balancer is moving the shard.
-                Err(error) if error.to_string().contains("is running on shard") => Err(error),
-                decided => Ok(decided),
-            }
-        };
-        wait::until("the split", HANG_TIMEOUT, split).await??;
+        site.cluster.admin().await?.split_and_wait(shard, at).await?;
     }
     for (keyspace, reverse) in [("default", false), ("ordered", false), ("ordered", true)] {
         check_grpc(&site, keyspace, None, reverse).await?;
