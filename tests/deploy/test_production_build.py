@@ -85,7 +85,7 @@ class ProductionBuild(ScriptSandbox):
 
     def test_a_commit_of_only_tests_and_docs_leaves_the_programs_unchanged(self) -> None:
         before = self.program("kv-node"), self.program("kvctl")
-        for name in ("docs/a.md", "tests/a.rs", "kv-node/README.md", "kv-raft/tests/a.rs", "kv-raft/src/a/tests.rs"):
+        for name in ("docs/a.svg", "tests/a.rs", "kv-node/README.md", "kv-raft/tests/a.rs", "kv-raft/src/a/tests.rs"):
             self.write(name, "new")
         self.commit()
         self.assertFalse(self.records("--fresh-profile"))
