@@ -109,14 +109,16 @@ fn unserved(shard: ShardId, received: &Explained, silences: &[&ConnectionError])
 fn with_silences(received: &Explained, silences: &[&ConnectionError]) -> Explained {
     let hinted = received.error.route_hint().and_then(|hint| hint.shard.as_ref());
     let (shard, leader) = match (&received.error, hinted) {
-        _ if !received.cause.is_empty() => return received.clone(),
         (ServiceError::NoLeader { shard, .. }, _) => (*shard, 0),
         (_, Some(route)) => (ShardId(route.shard_id), route.leader_node_id),
         (_, None) => return received.clone(),
     };
     let state = if leader == 0 { "has no leader".to_owned() } else { format!("is led by node {leader}") };
     let retry_after = received.error.retry_after().unwrap_or_default();
-    let cause = format!("shard {shard} {state}; {}", silent(silences));
+    let cause = match received.cause.as_str() {
+        "" => format!("shard {shard} {state}; {}", silent(silences)),
+        known => known.to_owned(),
+    };
     ServiceError::NoLeader { shard, retry_after }.because(cause)
 }
 
@@ -222,6 +224,14 @@ mod tests {
     fn nodes_that_do_not_answer_explain_why_a_shard_has_no_leader() {
         let failures = [("c:1", no_leader().into()), ("a:1", spared("a:1"))];
         assert_eq!(received(&failures), "shard 2 has no leader; cannot connect to a:1: connection refused");
+    }
+
+    #[test]
+    fn a_redirect_with_a_cause_is_reported_as_a_missing_leader() {
+        let shard = Some(kv_proto::pb::v1::ShardRoute { shard_id: 2, ..Default::default() });
+        let hint = Box::new(kv_proto::pb::v1::RouteHint { shard, current: Vec::new() });
+        let redirect = ServiceError::NotLeader { hint }.because("shard 2 has no quorum").into();
+        assert_eq!(received(&[("c:1", redirect), ("a:1", spared("a:1"))]), "shard 2 has no quorum");
     }
 
     #[test]

@@ -333,6 +333,9 @@ impl NodeShared {
     pub fn explain(&self, error: ServiceError, asked: Option<ShardId>) -> Explained {
         let named = if let ServiceError::NoLeader { shard, .. } | ServiceError::OutcomeUnknown { shard, .. } = &error {
             Some(*shard)
+        } else if let ServiceError::NotLeader { hint } = &error {
+            // Without a leader to try, the client may get no other answer than this redirect.
+            hint.shard.as_ref().filter(|route| route.leader_node_id == 0).map(|route| ShardId(route.shard_id))
         } else {
             asked
         };
