@@ -41,6 +41,7 @@ pub mod schedules;
 #[doc(hidden)] // Public for kv-node and kvctl.
 pub mod consumer_retention;
 pub mod staging;
+mod departure;
 mod expiry;
 mod fitness;
 mod keyspace_identity;

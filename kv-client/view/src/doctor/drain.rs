@@ -34,9 +34,8 @@ fn has_unclaimed_target(cluster: &ClusterState<'_>, listing: &ShardListing) -> b
     let mut moves = cluster.running.iter().filter(|action| action.kind() == ActionKind::MoveReplica);
     let source = moves.find(|action| Some(action.shard_id) == shard_id).map(|action| action.from_node_id);
     let staying = replicas_of(listing).filter(|replica| Some(replica.node_id) != source);
-    let claims = staying.filter_map(|replica| cluster.nodes.get(&replica.node_id)).filter(|(node, _)| {
-        node.state() == NodeState::Lost || (node.state() == NodeState::Draining && !node.drain_forced)
-    });
+    let claims =
+        staying.filter_map(|replica| cluster.nodes.get(&replica.node_id)).filter(|(node, _)| node.awaits_targets());
     let freed = usize::from(source.is_some_and(|node| cluster.takes_replicas(node)));
     cluster.target_count(listing) + freed > claims.count()
 }

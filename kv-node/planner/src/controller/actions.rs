@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use kv_node_catalog::change::Change;
 use kv_node_catalog::records::{Record, RecordKey, Records};
-use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState, Replica, ReplicaRole, Shard};
+use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState, NodeState, Replica, ReplicaRole, Shard};
 
 use super::observed::{Group, Observed};
 use super::step::{GroupCheck, GroupCondition, GroupStep, GroupStepKind, Step};
@@ -97,20 +97,25 @@ impl ActionDriver<'_> {
         })
     }
 
-    /// Returns a node that an automatic reduction would keep as a voter, but that has failed since it was chosen, with
-    /// the reason. The next reduction then keeps another voter.
+    /// Returns a failed node whose voter a reduction would keep, with the reason, if the reduction must give way.
+    ///
+    /// An automatic change of voters does so at once, and the next one keeps another voter. Any other reduction waits
+    /// for the majority that it lacks, until that wait would block the replacement of the failed voter.
     fn failed_survivor(&self) -> Option<(u64, String)> {
         let group = self.observed.groups.get(&self.shard.shard_id)?;
         let current = voter_nodes(self.shard);
-        let is_reduction = self.action.kind() == ActionKind::ChangeVoters
-            && self.is_automatic()
-            && self.goal.voters.len() < current.len()
-            && self.goal.voters.is_subset(&current);
+        let is_reduction = self.goal.voters.len() < current.len() && self.goal.voters.is_subset(&current);
         if !is_reduction || group.is_joint || group.voters != self.replicas(&current) {
             return None;
         }
-        let failed = self.replicas(&self.goal.voters).into_iter().find(|replica| !self.is_alive(*replica))?;
-        let node = self.node_of(failed)?;
+        let kept = self.replicas(&self.goal.voters);
+        let can_choose_again = self.action.kind() == ActionKind::ChangeVoters && self.is_automatic();
+        let must_be_replaced = |node: u64| {
+            let is_active = self.records.nodes.get(&node).is_some_and(|node| node.state() == NodeState::Active);
+            self.observed.silent.is_gone(node) || !is_active
+        };
+        let mut failed = kept.iter().filter(|replica| !self.is_alive(**replica)).filter_map(|id| self.node_of(*id));
+        let node = failed.find(|node| can_choose_again || (!self.has_majority(&kept) && must_be_replaced(*node)))?;
         Some((node, format!("node {node} was to keep its voter, but is unavailable")))
     }
 
@@ -186,8 +191,7 @@ impl ActionDriver<'_> {
         if voters == group.voters {
             return None;
         }
-        let alive = voters.iter().filter(|replica| self.is_alive(**replica)).count();
-        if alive * 2 <= voters.len() {
+        if !self.has_majority(&voters) {
             return self.report("waiting: no majority of the new voters is reachable", self.action.percent);
         }
         // A learner still counts as caught up after its node has failed. The action fails if that node stays away.
@@ -256,6 +260,10 @@ impl ActionDriver<'_> {
     fn is_alive(&self, replica: u64) -> bool {
         self.observed.held.contains(&(self.shard.shard_id, replica))
             && !self.node_of(replica).is_some_and(|node| self.observed.is_out_of_service(node))
+    }
+
+    fn has_majority(&self, voters: &BTreeSet<u64>) -> bool {
+        voters.iter().filter(|replica| self.is_alive(**replica)).count() * 2 > voters.len()
     }
 
     fn node_of(&self, replica: u64) -> Option<u64> {
@@ -339,7 +347,7 @@ fn catalog(change: &mut Change, action: &Action, what: &str) -> Step {
 mod tests {
     use std::time::Duration;
 
-    use kv_proto::pb::admin::v1::{Node, NodeState};
+    use kv_proto::pb::admin::v1::Node;
     use kv_proto::timestamp::Timestamp;
 
     use super::*;

@@ -20,7 +20,7 @@ use super::cluster_state::ClusterState;
 use super::copies::{CopySlots, SLOTS, Urgency};
 use super::starts::Starts;
 use crate::edits::actions::{Caller, movement, removal, voters};
-use crate::edits::nodes::{has_voter_elsewhere, spare_learner};
+use crate::edits::nodes::spare_learner;
 use crate::edits::voters::odd_at_most;
 use crate::edits::{BY_CHECK, BY_DRAIN, FORCE_QUORUM, replica_on, voter_nodes};
 use crate::placement::PlacementCounts;
@@ -108,10 +108,8 @@ impl<'a> ClusterState<'a> {
             }
             let force = [FORCE_QUORUM.to_owned(), BY_DRAIN.to_owned()];
             let caller = Caller { force: &force, ..caller };
-            // The remaining voters may need `from` for their majority.
-            let may_leave =
-                |node: &u64| (*node == from || self.is_in_service(from)) && has_voter_elsewhere(shard, *node);
-            let forced = departing().filter(|node| self.is_drain_forced(*node)).min().filter(may_leave)?;
+            let may_leave = |node: &u64| self.is_drain_forced(*node) && self.has_majority_without(shard, *node);
+            let forced = departing().filter(may_leave).min()?;
             let reason = format!("node {forced} is draining");
             return Some(Action { reason, ..removal(shard, forced, action_id, &caller) });
         }
@@ -265,6 +263,13 @@ impl<'a> ClusterState<'a> {
 
     fn is_in_service(&self, node: u64) -> bool {
         self.observed.alive.contains(&node) && !self.observed.is_out_of_service(node)
+    }
+
+    /// Whether most of the shard's voters on other nodes are in service.
+    fn has_majority_without(&self, shard: &Shard, node: u64) -> bool {
+        let mut voters = voter_nodes(shard);
+        voters.remove(&node);
+        voters.iter().filter(|voter| self.is_in_service(**voter)).count() * 2 > voters.len()
     }
 
     /// Whether a learner on the node could work as a voter.

@@ -35,6 +35,11 @@ fn two_drains_cannot_count_on_the_same_spare_node() {
 }
 
 #[test]
+fn a_removal_that_waits_for_a_majority_does_not_block_the_repair() {
+    run("a_removal_without_a_majority");
+}
+
+#[test]
 fn a_force_covers_its_whole_drain_and_nothing_later() {
     run("a_force_ends_with_its_drain");
 }

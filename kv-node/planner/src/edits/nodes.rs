@@ -268,11 +268,8 @@ pub fn drain(
     Ok((change, node, actions))
 }
 
-/// Whether a node can leave only when other nodes have taken all its replicas.
 fn awaits_targets(records: &Records, node_id: u64) -> bool {
-    let awaits =
-        |node: &Node| node.state() == NodeState::Lost || (node.state() == NodeState::Draining && !node.drain_forced);
-    records.nodes.get(&node_id).is_some_and(awaits)
+    records.nodes.get(&node_id).is_some_and(Node::awaits_targets)
 }
 
 /// Returns a departing node whose replica of a shard no node can take. Each needs a target of its own, and `newest`
@@ -297,8 +294,7 @@ fn unplaced_node(records: &Records, targets: &PlacementCounts, shard: &Shard, ne
 }
 
 /// Whether a shard keeps a voter if its replica on this node is removed.
-#[must_use]
-pub fn has_voter_elsewhere(shard: &Shard, node_id: u64) -> bool {
+fn has_voter_elsewhere(shard: &Shard, node_id: u64) -> bool {
     voter_nodes(shard).iter().any(|voter| *voter != node_id)
 }
 
