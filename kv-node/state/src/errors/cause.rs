@@ -5,10 +5,24 @@
 //! text names both nodes.
 
 use kv_node_catalog::ShardInfo;
+use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD, ShardId};
 use kv_proto::words::nodes;
 
 use crate::router::{has_quorum, voters};
+
+/// Returns the shard whose state may explain an error. `asked` is the request's shard.
+#[must_use]
+pub fn affected_shard(error: &ServiceError, asked: Option<ShardId>) -> Option<ShardId> {
+    if let ServiceError::NoLeader { shard, .. } | ServiceError::OutcomeUnknown { shard, .. } = error {
+        Some(*shard)
+    } else if let ServiceError::NotLeader { hint } = error {
+        // Without a leader to try, the client may get no other answer than this redirect.
+        hint.shard.as_ref().filter(|route| route.leader_node_id == 0).map(|route| ShardId(route.shard_id))
+    } else {
+        asked
+    }
+}
 
 /// Explains why a shard has no leader. `answers` reports whether a node is reachable from this node, `own`.
 #[must_use]
@@ -65,6 +79,7 @@ fn sorted_voters(shard: &ShardInfo, is_wanted: impl Fn(NodeId) -> bool) -> Vec<N
 mod tests {
     use kv_proto::key_range::KeyRange;
     use kv_proto::pb::admin::v1::{Replica, ReplicaRole, Shard};
+    use kv_proto::pb::v1::{RouteHint, ShardRoute};
 
     use super::*;
 
@@ -93,6 +108,15 @@ mod tests {
         ] {
             assert_eq!(told(shard, alive), expected);
         }
+    }
+
+    #[test]
+    fn a_redirect_is_explained_only_if_it_names_no_leader() {
+        let affected = |leader_node_id| {
+            let shard = Some(ShardRoute { shard_id: 2, leader_node_id, ..Default::default() });
+            affected_shard(&ServiceError::NotLeader { hint: Box::new(RouteHint { shard, current: Vec::new() }) }, None)
+        };
+        assert_eq!([affected(0), affected(1)], [Some(ShardId(2)), None]);
     }
 
     #[test]

@@ -64,6 +64,12 @@ fn blocking_nodes(
     voters(shard).filter(|node| is_blocked && refuses(*node)).collect()
 }
 
+/// Combines the shortage that the last poll of a peer found with its heartbeats. They report the start and the end of a
+/// shortage sooner, and followers also decide by them whether their leader may use their reserve.
+fn peer_level(polled: Option<DiskLevel>, heartbeat_reports_shortage: bool) -> DiskLevel {
+    if heartbeat_reports_shortage { polled.unwrap_or(DiskLevel::Low) } else { DiskLevel::Plenty }
+}
+
 impl NodeShared {
     /// Returns the last known level of a node's disk.
     #[must_use]
@@ -72,11 +78,8 @@ impl NodeShared {
         if node == self.node() {
             return level.unwrap_or(DiskLevel::Plenty);
         }
-        // Heartbeats report the start and the end of a shortage sooner than the next poll. Followers also decide by
-        // them whether their leader may use their reserve.
         let transport = self.host.context().transport();
-        let is_short = transport.alive(node) && !transport.has_room(node);
-        if is_short { level.unwrap_or(DiskLevel::Low) } else { DiskLevel::Plenty }
+        peer_level(level, transport.alive(node) && !transport.has_room(node))
     }
 
     pub(super) fn record_disk_level(&self, node: NodeId, level: DiskLevel) {
@@ -182,6 +185,13 @@ mod tests {
         assert_eq!(blocking(2, "pce"), [2, 3]);
         assert_eq!(blocking(2, "pp--c"), [5]);
         assert!(blocking(2, "pc---").is_empty(), "space would not restore the quorum");
+    }
+
+    #[test]
+    fn a_heartbeat_starts_and_ends_a_shortage_before_the_next_poll() {
+        assert_eq!(peer_level(None, true), DiskLevel::Low);
+        assert_eq!(peer_level(Some(DiskLevel::Critical), true), DiskLevel::Critical);
+        assert_eq!(peer_level(Some(DiskLevel::Critical), false), DiskLevel::Plenty);
     }
 
     #[test]

@@ -331,14 +331,7 @@ impl NodeShared {
     /// none.
     #[must_use]
     pub fn explain(&self, error: ServiceError, asked: Option<ShardId>) -> Explained {
-        let named = if let ServiceError::NoLeader { shard, .. } | ServiceError::OutcomeUnknown { shard, .. } = &error {
-            Some(*shard)
-        } else if let ServiceError::NotLeader { hint } = &error {
-            // Without a leader to try, the client may get no other answer than this redirect.
-            hint.shard.as_ref().filter(|route| route.leader_node_id == 0).map(|route| ShardId(route.shard_id))
-        } else {
-            asked
-        };
+        let named = cause::affected_shard(&error, asked);
         let view = self.view.load();
         let Some(shard) = named.and_then(|shard| view.shard(shard)) else { return error.into() };
         let answers = |node| self.host.context().transport().alive(node);
