@@ -4,11 +4,12 @@ import os
 import shutil
 import subprocess
 import unittest
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from etcd_api import ALL_KEYS, StatusError
 from nodes import ROOT, Node, await_catalog, kvctl, run
+from relay import Relay
 from stores import PASSWORD, kv_stores
 from tiers import HANG_SECONDS, long_tier
 
@@ -60,6 +61,10 @@ class Libraries(unittest.TestCase):
         self.run_python("with_etcd3gw.py")
 
     def test_node_etcd3(self) -> None:
+        """It needs host names: grpc-js sends an IP address as the TLS server name, which Node.js 26 refuses."""
+        addresses = [client.address.split(":") for client in self.store.clients]
+        relays = [closing(Relay(host, int(port), listen_host="localhost")) for host, port in addresses]
+        self.arguments[0] = ",".join(f"https://{self.enterContext(relay).address}" for relay in relays)
         env = {"NODE_PATH": variable("NODE_PATH")}
         self.assertEqual(run(program("node"), CLIENTS / "with_etcd3.js", *self.arguments, env=env).split(), CHECKS)
 

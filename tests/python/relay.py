@@ -44,8 +44,10 @@ class Hold:
 class Relay:
     """Forwards connections until it is closed."""
 
-    def __init__(self, host: str, target_port: int, bytes_per_second: int = 0, setup_seconds: float = 0) -> None:
-        """Listens on a free port of the server's host.
+    def __init__(
+        self, host: str, target_port: int, bytes_per_second: int = 0, setup_seconds: float = 0, listen_host: str = ""
+    ) -> None:
+        """Listens on a free port of `listen_host`, or else of the server's host.
 
         Each connection gets the rate in each direction, and is silent for the setup time at first.
         """
@@ -54,12 +56,12 @@ class Relay:
         self._frozen: set[socket.socket] = set()
         self._forwarded: dict[socket.socket, int] = {}
         self._target = (host, target_port)
-        self._listener = socket.create_server((host, 0))
+        self._listener = socket.create_server((listen_host or host, 0))
         self._sockets: list[socket.socket] = []
         self._is_dropping = False
         self._trigger: bytes | None = None
         self._hold = Hold(math.inf)
-        self.address = f"{host}:{self._listener.getsockname()[1]}"
+        self.address = f"{listen_host or host}:{self._listener.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
 
     def drop_replies(self) -> None:
