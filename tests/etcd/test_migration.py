@@ -240,16 +240,18 @@ class Snapshots(unittest.TestCase):
         self.assertEqual(revision(self.kv), written)
         self.assertRaisesRegex(AssertionError, "is not empty", self.control, "import", self.file)
 
-    def test_a_lease_that_ends_during_the_import_leaves_no_keys(self) -> None:
+    def test_a_lease_starts_after_the_import_and_ends_with_all_its_keys(self) -> None:
+        """A lease that expired during the import would leave behind the keys that are written later."""
         self.etcd.call("LeaseGrant", ID=7, TTL=LONG_TTL_SECONDS)
         for number in range(50):
             self.etcd.call("Put", key=f"key/{number}".encode(), value=bytes(1_000_000), lease=7)
         save_etcd(self.etcd, self.file)
         process = self.suspended_import()
-        (lease,) = json.loads(self.control("-o", "json", "lease", "list"))["leases"]
-        self.control("lease", "revoke", lease["id"])
+        self.assertEqual(json.loads(self.control("-o", "json", "lease", "list"))["leases"], [])
         process.send_signal(signal.SIGCONT)
         self.assertEqual(process.wait(HANG_SECONDS), 0)
+        self.assertEqual(len(self.kv.call("LeaseTimeToLive", ID=7, keys=True).keys), 50)
+        self.kv.call("LeaseRevoke", ID=7)
         until(lambda: self.assertEqual(list(contents(self.kv)), []))
 
     def suspended_import(self) -> subprocess.Popen[str]:
