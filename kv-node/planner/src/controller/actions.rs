@@ -19,6 +19,7 @@ use super::step::{GroupCheck, GroupCondition, GroupStep, GroupStepKind, Step};
 use super::{merge, split};
 use crate::edits::membership::{DesiredMembership, is_provisional};
 use crate::edits::nodes::ended;
+use crate::edits::voters::after_abort;
 use crate::edits::{replica_on, voter_nodes};
 use crate::placement::{is_for_leaders, preferred_among};
 
@@ -115,7 +116,7 @@ impl ActionDriver<'_> {
             self.observed.silent.is_gone(node) || !is_active
         };
         let mut failed = kept.iter().filter(|replica| !self.is_alive(**replica)).filter_map(|id| self.node_of(*id));
-        let node = failed.find(|node| can_choose_again || (!self.has_majority(&kept) && must_be_replaced(*node)))?;
+        let node = failed.find(|node| can_choose_again || (!self.keeps_majority() && must_be_replaced(*node)))?;
         Some((node, format!("node {node} was to keep its voter, but is unavailable")))
     }
 
@@ -191,7 +192,7 @@ impl ActionDriver<'_> {
         if voters == group.voters {
             return None;
         }
-        if !self.has_majority(&voters) {
+        if !self.keeps_majority() {
             return self.report("waiting: no majority of the new voters is reachable", self.action.percent);
         }
         // A learner still counts as caught up after its node has failed. The action fails if that node stays away.
@@ -236,7 +237,11 @@ impl ActionDriver<'_> {
         let why = format!("action {}: {fails}{progress}", self.action.action_id);
         // A learner that has moved stays a learner, and is no longer provisional.
         let target = replica_on(self.shard, self.action.to_node_id).map(|replica| replica.replica_id);
-        let mut shard = self.shard.clone();
+        let mut shard = if self.failure.is_some() {
+            after_abort(self.records, self.action, self.shard)
+        } else {
+            self.shard.clone()
+        };
         shard.provisional_replica_ids.retain(|replica| Some(*replica) != target);
         // The preference for leadership moves with its replica, so that the balancer can move a leader's load.
         let source = replica_on(self.shard, self.action.from_node_id).map(|replica| replica.replica_id);
@@ -258,12 +263,12 @@ impl ActionDriver<'_> {
     }
 
     fn is_alive(&self, replica: u64) -> bool {
-        self.observed.held.contains(&(self.shard.shard_id, replica))
-            && !self.node_of(replica).is_some_and(|node| self.observed.is_out_of_service(node))
+        let mut replicas = self.shard.replicas.iter();
+        replicas.any(|known| known.replica_id == replica && self.observed.works(self.shard.shard_id, known))
     }
 
-    fn has_majority(&self, voters: &BTreeSet<u64>) -> bool {
-        voters.iter().filter(|replica| self.is_alive(**replica)).count() * 2 > voters.len()
+    fn keeps_majority(&self) -> bool {
+        self.observed.has_majority(self.shard, &self.goal.voters)
     }
 
     fn node_of(&self, replica: u64) -> Option<u64> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use kv_proto::levels::FIRST;
-use kv_proto::pb::admin::v1::{NodeStatus, ReplicaStatus, UnfitCause, Unfitness};
+use kv_proto::pb::admin::v1::{NodeStatus, Replica, ReplicaStatus, Shard, UnfitCause, Unfitness};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::types::is_backlogged;
 
@@ -270,6 +270,17 @@ impl Observed {
     #[must_use]
     pub fn is_out_of_service(&self, node: u64) -> bool {
         self.unfit.get(&node).is_some_and(|cause| cause.is_out_of_service())
+    }
+
+    /// Whether a replica runs on a node that is in service.
+    pub(super) fn works(&self, shard_id: u64, replica: &Replica) -> bool {
+        self.held.contains(&(shard_id, replica.replica_id)) && !self.is_out_of_service(replica.node_id)
+    }
+
+    /// Whether most of the shard's replicas on these nodes work.
+    pub(super) fn has_majority(&self, shard: &Shard, nodes: &BTreeSet<u64>) -> bool {
+        let voters = shard.replicas.iter().filter(|replica| nodes.contains(&replica.node_id));
+        voters.filter(|replica| self.works(shard.shard_id, replica)).count() * 2 > nodes.len()
     }
 
     fn add(&mut self, node: u64, replica: &ReplicaStatus) {

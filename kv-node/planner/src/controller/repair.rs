@@ -252,9 +252,9 @@ impl<'a> ClusterState<'a> {
             .replicas
             .iter()
             .filter(|replica| replica.role() == ReplicaRole::Voter && replica.replica_id != wrong.replica_id);
-        let others: Vec<u64> = others.map(|replica| replica.replica_id).collect();
-        let is_sound = |replica: &u64| {
-            self.observed.held.contains(&(shard.shard_id, *replica)) && !self.is_damaged(shard, *replica)
+        let others: Vec<&Replica> = others.collect();
+        let is_sound = |replica: &&Replica| {
+            self.observed.works(shard.shard_id, replica) && !self.is_damaged(shard, replica.replica_id)
         };
         let force = [FORCE_QUORUM.to_owned(), BY_CHECK.to_owned()];
         let safe = others.len() >= 2 && others.iter().all(is_sound);
@@ -265,11 +265,11 @@ impl<'a> ClusterState<'a> {
         self.observed.alive.contains(&node) && !self.observed.is_out_of_service(node)
     }
 
-    /// Whether most of the shard's voters on other nodes are in service.
+    /// Whether most of the shard's voters on other nodes work.
     fn has_majority_without(&self, shard: &Shard, node: u64) -> bool {
         let mut voters = voter_nodes(shard);
         voters.remove(&node);
-        voters.iter().filter(|voter| self.is_in_service(**voter)).count() * 2 > voters.len()
+        self.observed.has_majority(shard, &voters)
     }
 
     /// Whether a learner on the node could work as a voter.

@@ -20,7 +20,7 @@ use kv_proto::pb::admin::v1::{
 };
 
 use super::node_records::{find, state_name};
-use super::voters::{reset_voter_override, set_voter_override};
+use super::voters::{after_abort, set_voter_override, update_shard};
 use super::{FORCE_QUORUM, check_force, cluster, forced, replica_on, voter_nodes};
 use crate::zones::check_move;
 
@@ -132,7 +132,7 @@ pub fn cancel(records: &Records, action_id: u64, now_ms: u64) -> StartResult {
     let ended = ended(action, ActionState::Cancelled, "cancelled", now_ms);
     let mut change = Change::default();
     change.put(Record::Action(ended.clone()));
-    reset_voter_override(records, action, &mut change);
+    update_shard(records, action.shard_id, &mut change, |shard| after_abort(records, action, shard));
     Ok((change, ended))
 }
 

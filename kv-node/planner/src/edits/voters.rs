@@ -68,14 +68,18 @@ pub(super) fn set_voter_override(
     nodes: &BTreeSet<u64>,
     (mut change, action): (Change, Action),
 ) -> Result<(Change, Action), ServiceError> {
-    note(records, action.shard_id, nodes.len(), is_forced_by_operator(&action), &mut change);
+    let is_forced = is_forced_by_operator(&action);
+    update_shard(records, action.shard_id, &mut change, |shard| with_override(records, shard, nodes.len(), is_forced));
     Ok((change, action))
 }
 
-/// Resets the override to the current voter count when an operator's forced action is cancelled.
-pub(super) fn reset_voter_override(records: &Records, action: &Action, change: &mut Change) {
-    if let Some(shard) = records.shards.get(&action.shard_id).filter(|_| is_forced_by_operator(action)) {
-        note(records, shard.shard_id, voter_nodes(shard).len(), false, change);
+/// Returns the descriptor after an action was cancelled or has failed. An operator's forced action then no longer
+/// overrides the number of voters.
+pub(crate) fn after_abort(records: &Records, action: &Action, shard: &Shard) -> Shard {
+    if is_forced_by_operator(action) {
+        with_override(records, shard, voter_nodes(shard).len(), false)
+    } else {
+        shard.clone()
     }
 }
 
@@ -86,13 +90,18 @@ pub fn is_forced_by_operator(action: &Action) -> bool {
     has(FORCE_QUORUM) && !has(BY_DRAIN) && !has(BY_CHECK)
 }
 
-fn note(records: &Records, shard_id: u64, count: usize, is_forced: bool, change: &mut Change) {
+/// Adds a shard's new descriptor to a change, if it differs.
+pub(super) fn update_shard(records: &Records, shard_id: u64, change: &mut Change, update: impl Fn(&Shard) -> Shard) {
     let Some(shard) = records.shards.get(&shard_id) else { return };
+    let updated = update(shard);
+    if updated != *shard {
+        change.put(Record::Shard(updated));
+    }
+}
+
+fn with_override(records: &Records, shard: &Shard, count: usize, is_forced: bool) -> Shard {
     let asked = replication_factor(records, shard);
     let count = u32::try_from(count).unwrap_or(u32::MAX);
     let fewer_voters = count < asked || (count < REPLICAS_DEFAULT && (is_forced || shard.fewer_voters));
-    let noted = Shard { fewer_voters, voters: if fewer_voters { count } else { 0 }, ..shard.clone() };
-    if noted != *shard {
-        change.put(Record::Shard(noted));
-    }
+    Shard { fewer_voters, voters: if fewer_voters { count } else { 0 }, ..shard.clone() }
 }
