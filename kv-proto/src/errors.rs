@@ -273,9 +273,12 @@ errors! {
         retry_after: Duration,
     } => Unavailable, "LOCKED", NotApplied, Here;
 
-    /// The transaction was aborted because another transaction was waiting for it or its coordinator failed, or an
-    /// earlier attempt of the write was refused. It will never be applied under this sequence.
-    #[error("the write was aborted in favour of another transaction, or was refused earlier: retry with a new sequence")]
+    /// The transaction was aborted because another transaction was waiting for it, its coordinator failed or its shards
+    /// changed, or an earlier attempt of the write was refused. It will never be applied under this sequence.
+    #[error(
+        "the write was aborted for another transaction or by a change of its shards, or was refused earlier: retry \
+         with a new sequence"
+    )]
     Yielded {
         /// The timestamp of the first attempt. Pass it as `header.began` when retrying, because older transactions have
         /// priority.

@@ -17,6 +17,7 @@ from ports import http_port
 from tiers import choose, long_tier, seed
 
 SPACE = "/v1/keyspaces/default"
+YIELDS_MAX = 10
 
 
 class Rest(unittest.TestCase):
@@ -71,9 +72,18 @@ class Rest(unittest.TestCase):
             f"PUT {KEYS}/once0": {"value": "first"},
             f"POST {SPACE}/batch": {"operations": [{"key": f"once{n}", "value": "first"} for n in range(9)]},
         }
-        key = {"Idempotency-Key": f"test{secrets.token_hex(4)}-1"}
+        client, sequence = f"test{secrets.token_hex(4)}", 1
         for line, body in writes.items():
-            first = ok(self.node, line, body, key)
+            while True:
+                key = {"Idempotency-Key": f"{client}-{sequence}"}
+                response = fetch(self.node, line, body, key)
+                if response.json.get("reason") != "YIELDED" or sequence == YIELDS_MAX:
+                    break
+                # On a restless cluster, a split or merge can abort the batch. It is then sent under a new sequence.
+                self.assertEqual(ok(self.node, f"GET {KEYS}/once0")["value"], "later")
+                sequence += 1
+            self.assertEqual(response.status, 200, response.body)
+            first = response.json
             self.assertEqual(ok(self.node, f"GET {KEYS}/once0")["value"], "first")
             ok(self.node, f"PUT {KEYS}/once0", b"later")
             self.assertEqual(ok(self.nodes[2], line, body, key), first)
