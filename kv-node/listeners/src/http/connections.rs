@@ -276,3 +276,23 @@ impl AsyncWrite for TimedConnection {
         Pin::new(stream).poll_shutdown(cx)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use axum::serve::Listener as _;
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn every_read_finds_the_end_of_a_connection_that_sent_nothing() {
+        let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut listener = LimitedListener::new(socket, Arc::default(), 1, IDLE_TIMEOUT);
+        drop(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let (mut connection, _) = listener.accept().await;
+        for _ in 0..2 {
+            assert_eq!(connection.read(&mut [0]).await.unwrap(), 0);
+        }
+    }
+}
