@@ -51,7 +51,24 @@ fn supply_library(source: &str) -> Result<(), Box<dyn Error>> {
     fs::hard_link(cached.trim_end(), &library).or_else(|_| fs::copy(cached.trim_end(), &library).map(drop))?;
     // A linker script. GNU ld reads each archive once, and has passed the compression libraries when it reaches this one.
     fs::write(Path::new(&out).join("librocksdb.a"), "GROUP(-lrocksdb-joined -l:liblz4.a -l:libzstd.a)\n")?;
+    link_runtime_statically(Path::new(&out))?;
     println!("cargo:rustc-link-search=native={out}");
+    Ok(())
+}
+
+/// Makes `-lstdc++` find the compiler's static C++ runtime, if it has one. A system's shared runtime is often older
+/// than the compiler's, and the programs would then not start there.
+fn link_runtime_statically(out: &Path) -> Result<(), Box<dyn Error>> {
+    let mut compiler = cc::Build::new().cpp(true).try_get_compiler()?.to_command();
+    let found = String::from_utf8(compiler.arg("-print-file-name=libstdc++.a").output()?.stdout)?;
+    let archive = Path::new(found.trim_end());
+    let script = out.join("libstdc++.so");
+    // The compiler prints the bare name of a file that it cannot find.
+    if archive.is_absolute() {
+        fs::write(script, format!("INPUT(\"{}\")\n", archive.display()))?;
+    } else if script.exists() {
+        fs::remove_file(script)?;
+    }
     Ok(())
 }
 

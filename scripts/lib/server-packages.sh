@@ -108,7 +108,8 @@ lay_out() {
     say /etc/kv/kv.toml >"$2/DEBIAN/conffiles"
     # dpkg-shlibdeps must run inside a source package.
     touch "$WORK/debian/control"
-    depends="$(cd "$WORK" && dpkg-shlibdeps -O "$2"/usr/bin/*)"
+    # Debian's libraries come first, because those of another compiler belong to no package.
+    depends="$(cd "$WORK" && dpkg-shlibdeps "-l/lib/$(dpkg-architecture -qDEB_HOST_MULTIARCH)" -O "$2"/usr/bin/*)"
     cat >"$2/DEBIAN/control" <<END
 Package: kv
 Version: $VERSION

@@ -184,6 +184,7 @@ class Startup(unittest.TestCase):
         run("tar", "--extract", "--strip-components=1", "--file", archive, "--directory", directory)
         self.assertEqual(run(directory / "bin/kvctl", "--version"), run(BINARIES / "kvctl", "--version"))
         self.assertIn("libc6", run("dpkg-deb", "--field", package, "Depends"))
+        self.assertNotIn("libstdc++", run("ldd", directory / "bin/kv-node"), "Debian's is older than the compiler's")
         run("dpkg-deb", "--extract", package, directory)
         unit = directory / "lib/systemd/system/kv-node.service"
         unit.write_text(re.sub(r"(?=/usr/|/etc/)", str(directory), unit.read_text()))
