@@ -175,7 +175,9 @@ class Console(WithUsers):
         path = f"{KEYS}/app/%3Cb%3E%22%26"
         self.rest(f"PUT {path}?ttl=1h", b"\n<img src=x>")
         self.log_in("app", "keys")
-        self.page.keyboard.type("/app/\n")
+        expect(self.page.get_by_label("Prefix")).to_have_value("app/")
+        self.page.keyboard.type("/app/<\n")
+        expect(self.page.locator("[data-watch*='%3C']")).to_be_visible()
         self.assert_shows("#keys", 'app/<b>"&')
         self.press("Watch")
         self.assert_shows("#watching", "Watching")

@@ -455,7 +455,10 @@ document.addEventListener("input", (event) => {
 document.addEventListener("keydown", (event) => {
   if (event.key === "/" && !document.activeElement?.matches("input, textarea, select") && find("[type=search]")) {
     event.preventDefault();
-    find("[type=search]").focus();
+    // The field may hold a prefix already, which typing then replaces.
+    const search = /** @type {HTMLInputElement} */ (find("[type=search]"));
+    search.focus();
+    search.select();
   }
 });
 
