@@ -63,7 +63,9 @@ pub(super) async fn formed(shared: &NodeShared, name: &'static str) {
     loop {
         let view = shared.view.load_full();
         let is_joint = shared.host.replica(SYSTEM_SHARD).is_some_and(|replica| replica.standing().joint);
-        let formation = formation(view.catalog(), seeds_are_first_nodes(&shared.config));
+        let first_nodes_run =
+            seeds_are_first_nodes(&shared.config) || first_nodes_have_joined(&shared.config, view.catalog());
+        let formation = formation(view.catalog(), first_nodes_run);
         let check = match formation.unless_joint(is_joint) {
             Formation::Complete => return,
             Formation::AwaitsNodes => {
@@ -93,6 +95,11 @@ fn seeds_are_first_nodes(config: &Config) -> bool {
     let expected = config.bootstrap_nodes() as usize;
     let is_name_of_all = matches!(config.join.as_slice(), [only] if *only != config.advertise);
     config.bootstrap && expected >= VOTERS_MIN && (is_name_of_all || config.join.len() >= expected)
+}
+
+/// Whether only the controller's next round delays the default keyspace. A node that merely joins cannot tell.
+fn first_nodes_have_joined(config: &Config, catalog: &Catalog) -> bool {
+    config.bootstrap && active_nodes(catalog).count() >= config.bootstrap_nodes() as usize
 }
 
 fn active_nodes(catalog: &Catalog) -> impl Iterator<Item = NodeId> {
@@ -180,6 +187,16 @@ mod tests {
         for catalog in [catalog(1, 1, Some(KeyspaceState::Ready)), forced, draining] {
             assert_eq!(formation(&catalog, true), Formation::Complete);
         }
+    }
+
+    #[test]
+    fn a_single_node_knows_that_all_first_nodes_have_joined() {
+        let have_joined = |bootstrap, bootstrap_nodes, nodes| {
+            let config = Config { bootstrap, bootstrap_nodes, ..Config::default() };
+            first_nodes_have_joined(&config, &catalog(nodes, 1, None))
+        };
+        assert!(have_joined(true, 0, 1) && have_joined(true, 3, 3));
+        assert!(!have_joined(true, 3, 2) && !have_joined(false, 0, 2));
     }
 
     #[test]
