@@ -18,6 +18,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     if env::var("ROCKSDB_LIB_DIR").is_ok_and(|directory| directory == "auto") && !is_compiled {
         supply_library(&source)?;
     }
+    let out = env::var("OUT_DIR")?;
+    if env::var("CARGO_CFG_TARGET_OS")? == "linux" {
+        link_runtime_statically(Path::new(&out))?;
+    }
+    println!("cargo:rustc-link-search=native={out}");
     compile_bindings(&source)
 }
 
@@ -51,8 +56,6 @@ fn supply_library(source: &str) -> Result<(), Box<dyn Error>> {
     fs::hard_link(cached.trim_end(), &library).or_else(|_| fs::copy(cached.trim_end(), &library).map(drop))?;
     // A linker script. GNU ld reads each archive once, and has passed the compression libraries when it reaches this one.
     fs::write(Path::new(&out).join("librocksdb.a"), "GROUP(-lrocksdb-joined -l:liblz4.a -l:libzstd.a)\n")?;
-    link_runtime_statically(Path::new(&out))?;
-    println!("cargo:rustc-link-search=native={out}");
     Ok(())
 }
 
