@@ -109,14 +109,17 @@ impl ActionDriver<'_> {
         if !is_reduction || group.is_joint || group.voters != self.replicas(&current) {
             return None;
         }
-        let kept = self.replicas(&self.goal.voters);
         let can_choose_again = self.action.kind() == ActionKind::ChangeVoters && self.is_automatic();
+        if !can_choose_again && self.keeps_majority() {
+            return None;
+        }
         let must_be_replaced = |node: u64| {
             let is_active = self.records.nodes.get(&node).is_some_and(|node| node.state() == NodeState::Active);
             self.observed.silent.is_gone(node) || !is_active
         };
-        let mut failed = kept.iter().filter(|replica| !self.is_alive(**replica)).filter_map(|id| self.node_of(*id));
-        let node = failed.find(|node| can_choose_again || (!self.keeps_majority() && must_be_replaced(*node)))?;
+        let failed = self.shard.replicas.iter().filter(|replica| !self.observed.works(self.shard.shard_id, replica));
+        let mut kept = failed.map(|replica| replica.node_id).filter(|node| self.goal.voters.contains(node));
+        let node = kept.find(|node| can_choose_again || must_be_replaced(*node))?;
         Some((node, format!("node {node} was to keep its voter, but is unavailable")))
     }
 
