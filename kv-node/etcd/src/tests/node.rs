@@ -21,6 +21,7 @@ use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{Call, EventPosition, Events, EventsRequest, Page, PageRequest, Refusal, Reply};
 use kv_proto::pb::v1::Session;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -46,6 +47,7 @@ pub(super) struct State {
     /// The node's knowledge of the leader. By default, the leader seems present.
     pub(super) leadership: Option<Leadership>,
     pub(super) is_revoked: bool,
+    pub(super) access_changes: Arc<Notify>,
     pub(super) is_cut_off: bool,
     /// Whether the feature level has sessions for etcd calls.
     pub(super) has_sessions: bool,
@@ -231,7 +233,8 @@ impl Caller for ScriptedNode {
     }
 
     fn access_changes(&self) -> BoxStream<'static, ()> {
-        stream::pending().boxed()
+        let changes = Arc::clone(&self.state.lock().access_changes);
+        stream::repeat(changes).then(|changes| async move { changes.notified().await }).boxed()
     }
 }
 

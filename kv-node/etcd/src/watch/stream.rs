@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -17,7 +18,7 @@ use kv_proto::pb::etcd::etcdserverpb::{ResponseHeader, WatchRequest, WatchRespon
 use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{EventPosition, EventsRequest, Reply};
 use tokio::sync::Notify;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, sleep_until};
 
 use super::events::{EncodedEvent, Read, Response, WatchSpec, memory, read};
 use super::feed::Subscription;
@@ -41,6 +42,10 @@ const WATCHES_MAX: usize = 16_384;
 
 /// The name of a watch in the audit log.
 const AUDIT_ACTION: Option<&str> = Some("etcd_watch");
+
+/// How long a stream stays open after it has refused a watch. etcd's Go client deadlocks, with all its later watches,
+/// if the stream fails while the client is still closing the refused watch.
+const OPEN_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
@@ -74,6 +79,8 @@ pub(super) struct WatchStream {
     large: Option<Box<LargeRevision>>,
     /// The error that follows the responses.
     failure: Option<Error>,
+    /// The earliest time at which the stream may fail.
+    open_until: Instant,
 }
 
 impl WatchStream {
@@ -105,6 +112,7 @@ impl WatchStream {
             batch_charges: Vec::new(),
             large: None,
             failure: None,
+            open_until: Instant::now(),
             service,
             shard,
         }
@@ -120,15 +128,18 @@ impl WatchStream {
                 self.responses.pop_front();
             }
             if let Some(failure) = self.failure.take() {
-                return Err(pause_if_closed(failure).await);
+                let failure = pause_if_closed(failure).await;
+                sleep_until(self.open_until).await;
+                return Err(failure);
             }
             self.response_charges.clear();
             self.batch_charges.clear();
             self.large.take_if(|large| large.is_sent() || !self.watches.contains_key(&large.spec.id));
-            match &mut self.large {
-                Some(large) => self.responses.extend(Box::pin(large.next_page(&self.shard)).await?),
-                None => self.failure = self.round().await.err(),
+            self.failure = match &mut self.large {
+                Some(large) => Box::pin(large.next_page(&self.shard)).await.map(|page| self.responses.extend(page)),
+                None => self.round().await,
             }
+            .err();
         }
     }
 
@@ -168,6 +179,7 @@ impl WatchStream {
                         let refusal =
                             WatchResponse { created: true, canceled: true, cancel_reason, ..Default::default() };
                         self.send(NO_WATCH, status.revision, refusal);
+                        self.open_until = Instant::now() + OPEN_AFTER_REFUSAL;
                     }
                 }
                 Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id, String::new()),
