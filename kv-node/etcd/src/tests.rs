@@ -1,5 +1,6 @@
 //! Tests of the frontend against a scripted node.
 
+mod pacing;
 mod requests;
 mod backlog;
 mod watches;

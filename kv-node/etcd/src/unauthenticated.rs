@@ -8,16 +8,17 @@ use std::future::ready;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use kv_proto::encoded::decode;
 use kv_proto::pb::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_proto::pb::etcd::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
 use prost::Message;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::Error;
 use crate::framing::{Body, MessageReader, frame, until_stopped};
+use crate::watch::CLOSING_TIME;
 
 /// The limit on the whole body of a call. It exceeds any name with its password, and the bounds of any watch.
 pub const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
@@ -60,7 +61,9 @@ pub fn refuse_watches(body: Body, header: ResponseHeader, error: Error, stop: &C
         let creates = |request: WatchRequest| matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
         ready(decode(message).map(|request| creates(request).then(|| refusal.clone())).map_err(Error::from))
     };
-    until_stopped(limited(body, error).messages().try_filter_map(respond).chain(stream::pending()).boxed(), stop)
+    let delay = |error: Error| sleep(CLOSING_TIME).map(|()| Err(error));
+    let refusals = limited(body, error).messages().try_filter_map(respond).or_else(delay);
+    until_stopped(refusals.chain(stream::pending()).boxed(), stop)
 }
 
 #[cfg(test)]
@@ -79,7 +82,7 @@ mod tests {
         assert_eq!(request::<AuthenticateRequest>(endless).await, Err(Error::TooLarge));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_stream_of_refused_watches_ends_at_the_limit_or_at_shutdown() {
         let request_union = Some(RequestUnion::CreateRequest(WatchCreateRequest::default()));
         let create = frame(&WatchRequest { request_union });
@@ -95,7 +98,9 @@ mod tests {
             if end == Error::Stopped {
                 stop.cancel();
             }
-            assert_eq!(responses.next().await, Some(Err(end)));
+            let began = tokio::time::Instant::now();
+            assert_eq!(responses.next().await, Some(Err(end.clone())));
+            assert_eq!(began.elapsed() >= CLOSING_TIME, end == Error::NoUser);
         }
     }
 }

@@ -19,6 +19,7 @@ mod queue;
 
 mod large_revision;
 mod events;
+mod pacing;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,7 @@ use kv_proto::pb::etcd::shard::{Call, Reply};
 use tonic::Code;
 
 use self::feed::SharedFeed;
+pub(crate) use self::pacing::CLOSING_TIME;
 use self::stream::WatchStream;
 use crate::error::Error;
 use crate::framing::{Body, MessageReader};

@@ -47,6 +47,7 @@ pub(super) struct State {
     /// The node's knowledge of the leader. By default, the leader seems present.
     pub(super) leadership: Option<Leadership>,
     pub(super) is_revoked: bool,
+    pub(super) revoked_key: Option<&'static str>,
     pub(super) access_changes: Arc<Notify>,
     pub(super) is_cut_off: bool,
     /// Whether the feature level has sessions for etcd calls.
@@ -221,8 +222,9 @@ impl Caller for ScriptedNode {
         self.follow_up(self.identity()?, call, timeout).await
     }
 
-    fn check(&self, _: Verb, _: Option<Selection<'_>>, _: Option<&str>) -> Result<(), ServiceError> {
-        if self.state.lock().is_revoked {
+    fn check(&self, _: Verb, keys: Option<Selection<'_>>, _: Option<&str>) -> Result<(), ServiceError> {
+        let state = self.state.lock();
+        if state.is_revoked || keys.zip(state.revoked_key).is_some_and(|(keys, key)| keys.contains(key.as_bytes())) {
             return Err(ServiceError::PermissionDenied { who: String::new(), what: String::new() });
         }
         Ok(())

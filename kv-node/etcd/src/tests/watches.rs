@@ -385,21 +385,6 @@ async fn a_revoked_permission_ends_and_refuses_watches() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_does_not_fail_right_after_a_refusal() {
-    let fixture = Fixture::new();
-    let mut client = Client::open(&fixture).await;
-    fixture.state().is_revoked = true;
-    client.create(from(0));
-    assert_eq!(client.read().await, "");
-    fixture.state().access_changes.notify_one();
-    sleep(SILENCE).await;
-    assert!(client.next().await.unwrap().unwrap().canceled);
-    assert_eq!(client.read().await, "");
-    sleep(SILENCE).await;
-    assert_eq!(client.read().await, "PermissionDenied");
-}
-
-#[tokio::test(start_paused = true)]
 async fn streams_end_with_their_keyspace_and_with_the_node() {
     let fixture = Fixture::new();
     let mut old = Client::watch(&fixture, from(0)).await;

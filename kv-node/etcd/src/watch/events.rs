@@ -16,6 +16,7 @@ use kv_proto::watch_index::KeySelector;
 use prost::Message as _;
 use prost::encoding::bytes as bytes_field;
 
+use super::pacing::Paced;
 use crate::error::Error;
 use crate::framing::{MESSAGE_BYTES_MAX, PIECE_BYTES, prefix};
 use crate::shard::{Shard, accepted};
@@ -126,6 +127,8 @@ pub(super) struct Response {
     /// The prefix and the other fields, until they are sent.
     head: Vec<u8>,
     events: std::vec::IntoIter<Bytes>,
+    /// Present until the stream's pacing has admitted the response.
+    pub(super) paced: Option<Paced>,
 }
 
 impl Response {
@@ -136,7 +139,7 @@ impl Response {
 
     /// Returns further events of the response before.
     pub(super) fn continuation(events: Vec<Bytes>) -> Self {
-        Self { head: Vec::new(), events: events.into_iter() }
+        Self { head: Vec::new(), events: events.into_iter(), paced: None }
     }
 
     /// Begins a response whose events will have `events_length` bytes in all.
@@ -144,7 +147,7 @@ impl Response {
         let length = fields.encoded_len();
         let mut head = prefix(length + events_length, length);
         fields.encode_raw(&mut head);
-        Self { head, events: events.into_iter() }
+        Self { head, events: events.into_iter(), paced: None }
     }
 }
 

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -18,11 +17,12 @@ use kv_proto::pb::etcd::etcdserverpb::{ResponseHeader, WatchRequest, WatchRespon
 use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{EventPosition, EventsRequest, Reply};
 use tokio::sync::Notify;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, sleep_until};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
 use super::events::{EncodedEvent, Read, Response, WatchSpec, memory, read};
 use super::feed::Subscription;
 use super::large_revision::LargeRevision;
+use super::pacing::{Paced, Pacing};
 use super::queue::Content;
 use super::state::{Phase, Watch, refusal, watch_memory};
 use super::{REFUSAL_DELAY, WatchService, pause_if_closed};
@@ -42,10 +42,6 @@ const WATCHES_MAX: usize = 16_384;
 
 /// The name of a watch in the audit log.
 const AUDIT_ACTION: Option<&str> = Some("etcd_watch");
-
-/// How long a stream stays open after it has refused a watch. etcd's Go client deadlocks, with all its later watches,
-/// if the stream fails while the client is still closing the refused watch.
-const OPEN_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
@@ -79,8 +75,7 @@ pub(super) struct WatchStream {
     large: Option<Box<LargeRevision>>,
     /// The error that follows the responses.
     failure: Option<Error>,
-    /// The earliest time at which the stream may fail.
-    open_until: Instant,
+    pacing: Pacing,
 }
 
 impl WatchStream {
@@ -112,7 +107,7 @@ impl WatchStream {
             batch_charges: Vec::new(),
             large: None,
             failure: None,
-            open_until: Instant::now(),
+            pacing: Pacing::default(),
             service,
             shard,
         }
@@ -122,6 +117,9 @@ impl WatchStream {
     pub(super) async fn next(&mut self) -> Result<Bytes, Error> {
         loop {
             while let Some(response) = self.responses.front_mut() {
+                if let Some(paced) = response.paced.take() {
+                    self.pacing.admit(paced).await;
+                }
                 if let Some(piece) = response.next() {
                     return Ok(piece);
                 }
@@ -129,7 +127,7 @@ impl WatchStream {
             }
             if let Some(failure) = self.failure.take() {
                 let failure = pause_if_closed(failure).await;
-                sleep_until(self.open_until).await;
+                self.pacing.admit(Paced::Failure).await;
                 return Err(failure);
             }
             self.response_charges.clear();
@@ -179,7 +177,6 @@ impl WatchStream {
                         let refusal =
                             WatchResponse { created: true, canceled: true, cancel_reason, ..Default::default() };
                         self.send(NO_WATCH, status.revision, refusal);
-                        self.open_until = Instant::now() + OPEN_AFTER_REFUSAL;
                     }
                 }
                 Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id, String::new()),
@@ -437,7 +434,14 @@ impl WatchStream {
 
     fn send(&mut self, watch_id: i64, revision: i64, response: WatchResponse) {
         let header = Some(ResponseHeader { revision, ..self.header });
-        self.responses.push_back(Response::new(&WatchResponse { header, watch_id, ..response }, Vec::new()));
+        let paced = match (watch_id, response.canceled) {
+            (NO_WATCH, true) => Some(Paced::Refusal),
+            (NO_WATCH, false) => Some(Paced::Broadcast),
+            _ => (!response.cancel_reason.is_empty()).then_some(Paced::Revocation),
+        };
+        let mut response = Response::new(&WatchResponse { header, watch_id, ..response }, Vec::new());
+        response.paced = paced;
+        self.responses.push_back(response);
     }
 }
 
