@@ -37,8 +37,12 @@ stage_same_product() {
 # sample SHARE PATTERN: runs one in SHARE of the cluster tests whose names begin with PATTERN. The seed chooses
 # them. At least SHARE tests must match, because cargo-nextest fails if it runs none.
 sample() {
-    rust_tests "binary_id(kv-tests::nodes) & test(/^($2)/)" "${RUN_OPTIONS[@]}" \
-        --partition "slice:$((TEST_SEED % $1 + 1))/$1"
+    local names
+    # Not with --partition, which divides the ignored tests separately, and so can leave a share empty.
+    names="$(cargo nextest list --cargo-metadata "$BUILT/metadata.json" --binaries-metadata "$BUILT/tests.json" \
+        --filterset "binary_id(kv-tests::nodes) & test(/^($2)/)" "${RUN_OPTIONS[@]}" --message-format oneline |
+        awk -v share="$1" -v chosen=$((TEST_SEED % $1)) 'NR % share == chosen { print $2 }' | paste -sd '|')"
+    rust_tests "binary_id(kv-tests::nodes) & test(/^($names)\$/)" "${RUN_OPTIONS[@]}"
 }
 
 # check_storm NUMBER OPTION...: each number has its own seed, and 3 to 5 nodes in turn.
