@@ -5,6 +5,7 @@ use tokio::time::sleep;
 
 use super::node::Fixture;
 use super::watches::{Client, SILENCE, from};
+use crate::Error;
 
 const DENIED: &str = "canceled rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
@@ -40,15 +41,29 @@ async fn another_watch_is_not_canceled_right_after_a_refusal() {
     assert_eq!(read_after_pause(&mut client).await, format!("0: {DENIED}, PermissionDenied"));
 }
 
-#[tokio::test(start_paused = true)]
-async fn progress_is_not_broadcast_right_after_a_revocation() {
-    let fixture = Fixture::new();
-    let mut client = Client::watch(&fixture, WatchCreateRequest { key: "a".into(), ..Default::default() }).await;
+/// Returns a stream that has just lost one of its two watches.
+async fn after_revocation(fixture: &Fixture) -> Client {
+    let mut client = Client::watch(fixture, WatchCreateRequest { key: "a".into(), ..Default::default() }).await;
     client.create(WatchCreateRequest { key: "b".into(), ..Default::default() });
     assert_eq!(client.read().await, "1: created 1");
     fixture.state().revoked_key = Some("a");
     fixture.state().access_changes.notify_one();
     assert!(client.next().await.unwrap().unwrap().canceled);
+    client
+}
+
+#[tokio::test(start_paused = true)]
+async fn progress_is_not_broadcast_right_after_a_revocation() {
+    let fixture = Fixture::new();
+    let mut client = after_revocation(&fixture).await;
     client.request_progress();
     assert_eq!(read_after_pause(&mut client).await, "-1: progress 1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_refusal_follows_right_after_a_revocation() {
+    let fixture = Fixture::new();
+    let mut client = after_revocation(&fixture).await;
+    client.create(from(-1));
+    assert_eq!(read_after_pause(&mut client).await, format!("-1: canceled {}", Error::Compacted.text()));
 }

@@ -2,9 +2,11 @@
 //!
 //! The client closes a watch in a goroutine. Until that goroutine has ended,
 //! - the end of the stream or of its last other watch deadlocks the client, if the watch was refused;
-//! - a progress notification for all watches makes the client panic, if the server has canceled the watch.
+//! - a refusal can deadlock it, and a progress notification for all watches makes it panic, if the server has canceled
+//!   the watch.
 //!
-//! etcd sends no such sequence, because it ends neither watches nor streams when a user loses access.
+//! A loss of access causes these sequences, because it ends watches and streams here, but not in etcd. A compaction or
+//! the loss of the leader can still coincide with a refusal, as in etcd.
 
 use std::time::Duration;
 
@@ -36,7 +38,7 @@ impl Pacing {
     /// Waits until the stream may send the message, which it must then send at once.
     pub(super) async fn admit(&mut self, message: Paced) {
         let closing_since = match message {
-            Paced::Refusal => None,
+            Paced::Refusal => self.revoked,
             Paced::Revocation | Paced::Failure => self.refused.take(),
             Paced::Broadcast => self.revoked.take(),
         };
