@@ -43,7 +43,7 @@ RUN apt-get update \
 COPY --from=build /out/bin/ /usr/local/bin/
 COPY --from=build /out/doc/ /usr/share/doc/kv/
 
-ARG KV_VERSION=0.1.1
+ARG KV_VERSION=0.1.2
 ARG KV_COMMIT=""
 # The repository's URL.
 ARG KV_SOURCE=""

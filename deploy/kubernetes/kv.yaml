@@ -88,7 +88,7 @@ spec:
             matchLabels: { app.kubernetes.io/name: kv }
       containers:
         - name: kv-node
-          image: registry.example/kv:0.1.1
+          image: registry.example/kv:0.1.2
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

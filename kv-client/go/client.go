@@ -21,7 +21,7 @@ import (
 )
 
 // LibraryVersion is the version of this client library.
-const LibraryVersion = "0.1.1"
+const LibraryVersion = "0.1.2"
 
 // Client accesses one keyspace of a cluster. It is safe for concurrent use. A program needs only one, because
 // concurrent calls are batched over shared connections.

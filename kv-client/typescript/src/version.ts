@@ -1,3 +1,3 @@
 // The library's version. A test compares it with package.json.
 
-export const VERSION: string = "0.1.1";
+export const VERSION: string = "0.1.2";

@@ -65,7 +65,7 @@ from .errors import (
 from .hooks import Hook, RequestInfo
 from .ordered_keys import key, key_prefix, split_key
 
-__version__ = "0.1.1"
+__version__ = "0.1.2"
 VERSION = __version__
 
 __all__ = [

@@ -13,7 +13,7 @@ import java.util.Optional;
  */
 public final class KvClient extends Keyspace implements AutoCloseable {
     /** The version of this client library. */
-    public static final String VERSION = "0.1.1";
+    public static final String VERSION = "0.1.2";
 
     KvClient(Requests requests) {
         super(requests);
