@@ -27,9 +27,15 @@ async fn run_json(cluster: &Cluster, node: usize, command: &str, code: i32) -> R
     Ok(serde_json::from_str(&run(cluster, node, &format!("-o json {command}"), code).await?)?)
 }
 
-/// Returns the events that match a query.
+/// Returns the events of all nodes that match a query.
 async fn events(cluster: &Cluster, query: &str) -> Result<Vec<Value>> {
-    let found = run_json(cluster, 1, &format!("audit query {query}"), 0).await?;
+    // A peer whose connection attempt timed out while a node was starting reports that node as unreached for a moment.
+    let found = wait::until("all nodes to answer an audit query", HANG_TIMEOUT, || async {
+        let found = run_json(cluster, 1, &format!("audit query {query}"), 0).await?;
+        ensure!(found["unreached_nodes"] == json!([]), "{found}");
+        Ok(found)
+    })
+    .await?;
     found.get("events").and_then(Value::as_array).cloned().context("there are no events")
 }
 
