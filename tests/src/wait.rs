@@ -24,10 +24,14 @@ where
     let deadline = Instant::now() + within;
     let mut last = anyhow::anyhow!("no attempt finished");
     while Instant::now() < deadline {
+        let began = Instant::now();
         match timeout_at(deadline, check()).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(reason)) => last = reason,
-            Err(_) => break,
+            Err(_) => {
+                last = last.context(format!("the last attempt hung for {:.1?}; before that", began.elapsed()));
+                break;
+            }
         }
         sleep(POLL_INTERVAL).await;
     }
