@@ -39,8 +39,8 @@ stage_same_product() {
 sample() {
     local names
     # Not with --partition, which divides the ignored tests separately, and so can leave a share empty.
-    names="$(cargo nextest list --cargo-metadata "$BUILT/metadata.json" --binaries-metadata "$BUILT/tests.json" \
-        --filterset "binary_id(kv-tests::nodes) & test(/^($2)/)" "${RUN_OPTIONS[@]}" --message-format oneline |
+    names="$(cargo nextest list "${BUILT_TESTS[@]}" --filterset "binary_id(kv-tests::nodes) & test(/^($2)/)" \
+        "${RUN_OPTIONS[@]}" --message-format oneline |
         awk -v share="$1" -v chosen=$((TEST_SEED % $1)) 'NR % share == chosen { print $2 }' | paste -sd '|')"
     rust_tests "binary_id(kv-tests::nodes) & test(/^($names)\$/)" "${RUN_OPTIONS[@]}"
 }

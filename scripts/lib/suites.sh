@@ -15,6 +15,8 @@ source "$ROOT/scripts/lib/languages.sh"
 source "$ROOT/scripts/lib/last-results.sh"
 
 BUILT="$CARGO_TARGET_DIR/debug"
+# Options with which cargo-nextest uses the tests of the stage `build`, and compiles nothing.
+BUILT_TESTS=(--cargo-metadata "$BUILT/metadata.json" --binaries-metadata "$BUILT/tests.json")
 # Filters of cargo-nextest. The tests in tests/tests/repository start no clusters.
 CLUSTER_TESTS='binary_id(kv-tests::nodes) - test(/^repository::/)'
 MODEL_TESTS='package(kv-model)'
@@ -34,8 +36,6 @@ export RUST_LIB_BACKTRACE="${RUST_LIB_BACKTRACE:-0}"
 
 # Everything except documentation and the long tier's results, as pathspecs of git.
 CODE_FILES=(. ':!*.md' ':!docs' ':!tests/proof')
-# The code that only tests the product.
-WITHOUT_TESTS=(':!tests' ':!scripts/proof' ':!scripts/lib/check.sh' ':!scripts/results' ':!scripts/mutants' ':!scripts/sim')
 # The files that kv-node and kvctl are built from.
 PROGRAM_FILES=(Cargo.toml Cargo.lock .cargo scripts/{dist,rocksdb} 'kv-*' ':!*.md' ':!kv-*/tests/*' ':!kv-*[/_]tests.rs')
 PROGRAM_FILES+=(':!kv-client/'{examples,spec,python,typescript,go,java})
@@ -47,16 +47,19 @@ program_commit() {
     git -C "$ROOT" log -1 --format=%H -- "${PROGRAM_FILES[@]}" 2>/dev/null | cut -c 1-10 || true
 }
 
-# code_hash [PATHSPEC...]: a hash of the code as it is now, committed or not. Unlike a commit id, it survives a rebase and a
-# commit of results.
-# shellcheck disable=SC2120
-code_hash() {
-    git ls-files -z --cached --others --exclude-standard -- "${CODE_FILES[@]}" "$@" | LC_ALL=C sort -zu |
+# files_hash PATHSPEC...: a hash of these files as they are now, committed or not. Unlike a commit id, it survives a rebase
+# and a commit of results.
+files_hash() {
+    git ls-files -z --cached --others --exclude-standard -- "$@" | LC_ALL=C sort -zu |
         { xargs -0 sha256sum 2>/dev/null || true; } | sha256sum | cut -c 1-16
 }
 
+code_hash() {
+    files_hash "${CODE_FILES[@]}"
+}
+
 product_hash() {
-    code_hash "${WITHOUT_TESTS[@]}"
+    files_hash "${PROGRAM_FILES[@]}"
 }
 
 tree_seed() {
@@ -104,7 +107,7 @@ rust_tests() {
     if [[ -x "$PYTHON" ]]; then export KV_PYTHON="$PYTHON"; fi
     export TEST_CPU_LOG="$LOGS/cpu-seconds"
     cargo nextest run --config "target.'cfg(unix)'.runner=['$ROOT/scripts/lib/timed-test']" \
-        --cargo-metadata "$BUILT/metadata.json" --binaries-metadata "$BUILT/tests.json" --filterset "$@"
+        "${BUILT_TESTS[@]}" --filterset "$@"
 }
 
 stage_unit() {
