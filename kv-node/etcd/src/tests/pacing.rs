@@ -4,10 +4,8 @@ use kv_proto::pb::etcd::etcdserverpb::WatchCreateRequest;
 use tokio::time::sleep;
 
 use super::node::Fixture;
-use super::watches::{Client, SILENCE, from};
+use super::watches::{Client, DENIED, SILENCE, from};
 use crate::Error;
-
-const DENIED: &str = "canceled rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 /// Checks that the stream is silent at first, and returns what follows.
 async fn read_after_pause(client: &mut Client) -> String {

@@ -20,6 +20,8 @@ use crate::{Body, Error, Method};
 /// A stream that is silent for this long has nothing more to send.
 pub(super) const SILENCE: Duration = Duration::from_millis(500);
 
+pub(super) const DENIED: &str = "canceled rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+
 pub(super) struct Client {
     requests: mpsc::Sender<Result<Bytes, Error>>,
     responses: Body,
@@ -376,12 +378,11 @@ async fn a_revoked_permission_ends_and_refuses_watches() {
     let mut client = Client::watch(&fixture, from(0)).await;
     fixture.state().is_revoked = true;
     fixture.state().write(&[("a", "1")]);
-    let denied = "canceled rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-    assert_eq!(client.read().await, format!("0: {denied}"));
+    assert_eq!(client.read().await, format!("0: {DENIED}"));
     client.create(from(1));
     assert_eq!(client.read().await, "", "the refusal is delayed");
     sleep(SILENCE).await;
-    assert_eq!(client.read().await, format!("-1: {denied}"));
+    assert_eq!(client.read().await, format!("-1: {DENIED}"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -38,11 +38,10 @@ impl Pacing {
     /// Waits until the stream may send the message, which it must then send at once.
     pub(super) async fn admit(&mut self, message: Paced) {
         let closing_since = match message {
-            Paced::Refusal => self.revoked,
-            Paced::Revocation | Paced::Failure => self.refused.take(),
-            Paced::Broadcast => self.revoked.take(),
+            Paced::Refusal | Paced::Broadcast => self.revoked,
+            Paced::Revocation | Paced::Failure => self.refused,
         };
-        if let Some(since) = closing_since {
+        if let Some(since) = closing_since.filter(|since| since.elapsed() < CLOSING_TIME) {
             Box::pin(sleep_until(since + CLOSING_TIME)).await;
         }
         match message {
