@@ -179,7 +179,7 @@ impl Context {
         let options = create::Options { keyspaces, is_incremental, resume, users, ..create::Options::default() };
         let creation = create_with_pins(&self.client, &target, &options, progress, pins);
         let manifest = self
-            .with_progress(progress, "copied", creation)
+            .with_progress(progress, || "copied", creation)
             .await
             .map_err(|error| creation_failed(error, &args.target.target, !progress.is_new()))?;
         let counts = key_counts(&target, &manifest.id).await;
@@ -221,8 +221,13 @@ impl Context {
         }
     }
 
-    /// Awaits `work` while showing a progress bar.
-    async fn with_progress<T>(&self, progress: &Progress, done: &str, work: impl Future<Output = T>) -> T {
+    /// Awaits `work` while showing a progress bar. `done` returns the verb for the entries that are counted at present.
+    async fn with_progress<T>(
+        &self,
+        progress: &Progress,
+        done: impl Fn() -> &'static str,
+        work: impl Future<Output = T>,
+    ) -> T {
         let bar = progress::Progress::share(&self.output, 100);
         let mut work = std::pin::pin!(work);
         loop {
@@ -234,7 +239,7 @@ impl Context {
             let entries = human::entries(progress.entries());
             // The total is an estimate, so stop at 99%.
             let percent = (bytes * 100).checked_div(progress.whole()).unwrap_or(0).min(99);
-            bar.set(percent, format!("{entries} {done}, {}", human::size(bytes)));
+            bar.set(percent, format!("{entries} {}, {}", done(), human::size(bytes)));
         }
     }
 }

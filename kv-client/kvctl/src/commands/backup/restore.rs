@@ -195,7 +195,9 @@ impl Context {
             self.if_stopped(Failure::interrupted("interrupted").advise(RESUME_HINT));
         }
         let done = restore_keyspaces(&self.client, &target, manifest, &options, &command, &progress);
-        let (mut report, pending) = self.with_progress(&progress, "restored", done).await.map_err(|error| {
+        // A restore checks all files before it writes, and a dry run writes nothing.
+        let verb = || if progress.has_written() { "restored" } else { "checked" };
+        let (mut report, pending) = self.with_progress(&progress, verb, done).await.map_err(|error| {
             let is_refusal = matches!(error, BackupError::Refused { .. });
             let failure = failed(error);
             if progress.has_written() && !is_refusal && !failure.is_access_denied() {

@@ -65,7 +65,7 @@ impl Context {
             check_archive(&target, &manifest, &keyspaces, keys.as_ref()).await
         };
         let CheckedArchive { is_archived: has_archive, mut warnings, .. } =
-            self.with_progress(&progress, "checked", verified).await.map_err(failed)?;
+            self.with_progress(&progress, || "checked", verified).await.map_err(failed)?;
         if args.backup.is_none() {
             warnings.extend(damaged_after(&target, &id).await.map_err(failed)?);
         }
