@@ -47,7 +47,7 @@ pub(crate) enum ConsumerCommand {
     /// A change waits only for the keyspace's retention, or about a minute without retention. A group that falls
     /// further behind loses its position and must be reset. A new group sets a retention of one hour if the keyspace
     /// has never had one; `keyspace update NAME --retention DURATION` sets another period. With retention, old versions
-    /// use disk space and count toward the tenant's quota, and a put takes about 1.7 times as much CPU on the nodes.
+    /// use disk space and count toward the tenant's quota, and each write takes more CPU on the nodes.
     Read(ReadArgs),
     /// Move a group's position to the present, skipping pending changes
     Reset {
