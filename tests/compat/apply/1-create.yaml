@@ -3,6 +3,7 @@ settings:
   slow_request: 20ms
 tenants:
   acme: {ops: 5000, bytes: 10GiB, connections: 100, encrypted: true}
+  small: {ops: 1000}
 keyspaces:
   orders:
     <<: &audited {audit: writes, retention: 1h}
@@ -20,6 +21,7 @@ keyspaces:
     fast_failover: false
     leader_zones: [north]
   control: {etcd: true}
+  plain: {replicas: 1}
 roles:
   shop:
     grants: ["read,write:orders:cart/", observe]
