@@ -1,7 +1,9 @@
 """Compares a recorded response of a release with the response of the current build."""
 
 import hashlib
-from collections.abc import Collection, Iterator
+import json
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 # Longer values are compared by checksum.
@@ -17,6 +19,12 @@ def shorten(entry: dict[str, Any]) -> dict[str, Any]:
         if isinstance(value, str) and len(value) > VALUE_CHARACTERS:
             entry[name] = f"sha256 {hashlib.sha256(value.encode()).hexdigest()}"
     return entry
+
+
+def write_expected(file: Path, answers: Mapping[str, object]) -> None:
+    """Writes a release's responses as JSON, with one line for each subject."""
+    lines = (f"{json.dumps(what)}:{json.dumps(answer, separators=(',', ':'))}" for what, answer in answers.items())
+    file.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
 def without(names: Collection[str], value: object) -> object:

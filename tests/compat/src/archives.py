@@ -1,6 +1,9 @@
 """Archives: a target that two archivers of a release have written, one of which was paused around a backup.
 
-The paused archiver has stored the writes of its pause in a segment that ends before the backup.
+The paused archiver has stored the writes of its pause in a segment that ends before the backup. Only releases up to
+0.1.1 can be recorded, because the check expects the gap that their pruning leaves.
+
+Not here: the archives of later releases (standby).
 """
 
 import json
@@ -10,7 +13,7 @@ import subprocess
 import tarfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -62,8 +65,7 @@ def faults(cluster: Cluster, expected: dict[str, Any], copy: str, at_least_ms: i
     until_ms = next(one["until_ms"] for one in listed if one["keyspace"] == KEYSPACE)
     found = [] if until_ms >= at_least_ms else [f"the list ends at {until_ms}, before the write at {at_least_ms}"]
     written = {key for key, ms in expected["written_ms"].items() if ms <= until_ms}
-    shown = datetime.fromtimestamp(until_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S")
-    for name, at in ((f"{copy}-listed", f"{shown}.{until_ms % 1000:03}Z"), (f"{copy}-latest", "latest")):
+    for name, at in ((f"{copy}-listed", rfc3339(until_ms)), (f"{copy}-latest", "latest")):
         done = cluster.run(f"kvctl backup restore {target} --only {KEYSPACE} --rename {KEYSPACE}={name} --at {at}")
         if done.returncode != 0:
             found.append(f"the restore at {at} fails: {done.stderr.strip()}")
@@ -72,6 +74,10 @@ def faults(cluster: Cluster, expected: dict[str, Any], copy: str, at_least_ms: i
         if differing := written ^ {entry["key"] for entry in entries}:
             found.append(f"at {at}, these keys differ: {sorted(differing)}")
     return found
+
+
+def rfc3339(ms: int) -> str:
+    return f"{datetime.fromtimestamp(ms // 1000, UTC):%Y-%m-%dT%H:%M:%S}.{ms % 1000:03}Z"
 
 
 def record(version: Version, release: Path) -> None:
@@ -118,14 +124,8 @@ def segments_of(target: Path, writer: str = "") -> list[Path]:
     return sorted(target.glob(f"archive/*/[0-9]*/*{writer}-*0001"))
 
 
-@contextmanager
-def archiver(cluster: Cluster, target: Path) -> Iterator[subprocess.Popen[bytes]]:
-    command = [str(cluster.version.binaries / "kvctl"), "backup", "archive", str(target), "--only", KEYSPACE]
-    with subprocess.Popen(command, env=cluster.version.environment(cluster.variables())) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+def archiver(cluster: Cluster, target: Path) -> AbstractContextManager[subprocess.Popen[bytes]]:
+    return cluster.background("backup", "archive", str(target), "--only", KEYSPACE)
 
 
 def pause_at_barrier(cluster: Cluster, process: subprocess.Popen[bytes], target: Path, writer: str) -> None:

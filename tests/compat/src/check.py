@@ -15,8 +15,10 @@ import etcd_data
 import features
 import keys
 import public_types
+import replay
 import rest
 import scenario
+import standby
 import storage
 import usage
 import wire
@@ -33,7 +35,9 @@ PARTS: dict[str, Callable[[Version], Iterator[Finding]]] = {
     "keys": keys.check,
     "etcd": etcd_data.check,
     "storage": storage.check,
+    "replay": replay.check,
     "archives": archives.check,
+    "standby": standby.check,
     "apply": apply.check,
     "chart": chart.check,
     "outage": partial(scenario.check, "outage"),

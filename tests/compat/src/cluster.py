@@ -40,6 +40,7 @@ class Cluster:
     version: Version
     home: Path
     ports: Ports
+    backup_folder: Path
 
     def endpoints(self) -> list[str]:
         return [f"127.0.0.1:{self.ports.grpc + node}" for node in NODES]
@@ -57,7 +58,7 @@ class Cluster:
             "KV_ENDPOINTS": ",".join(self.endpoints()),
             # The default depends on the number of CPU cores.
             "KV_DEFAULT_SHARDS": "1",
-            "KV_BACKUP_FOLDER": str(self.home.parent / "scheduled"),
+            "KV_BACKUP_FOLDER": str(self.backup_folder),
             # Where kvctl keeps logins.
             "XDG_CONFIG_HOME": str(self.home.parent),
             "XDG_STATE_HOME": str(self.home.parent),
@@ -73,6 +74,16 @@ class Cluster:
         if not IS_LONG_TIER and "--timeout" not in line:
             line = f"{GATE_KVCTL}\n{line}"
         return self.version.run(line, self.variables(), text=text)
+
+    @contextmanager
+    def background(self, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+        """Runs kvctl with these arguments, and kills it at the end of the block."""
+        command = [str(self.version.binaries / "kvctl"), *arguments]
+        with subprocess.Popen(command, env=self.version.environment(self.variables())) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
 
     def connect(self, node: int) -> AbstractContextManager[HTTPConnection]:
         """A connection to the node's HTTP port. Its timeout exceeds that of any request."""
@@ -120,14 +131,23 @@ def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 @contextmanager
 def running(
-    version: Version, archive: Path | None = None, *, secure: bool = False, for_archive: bool = False
+    version: Version,
+    archive: Path | None = None,
+    *,
+    secure: bool = False,
+    for_archive: bool = False,
+    is_standby: bool = False,
+    backup_folder: Path | None = None,
 ) -> Iterator[Cluster]:
-    """Three running nodes, new or on the data of an archive. A new cluster that will be packed needs `for_archive`."""
+    """Three running nodes, new or on the data of an archive. A new cluster that will be packed needs `for_archive`.
+
+    With `is_standby`, an archived cluster gets other ports, so that it can run beside its primary.
+    """
     for end in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(end, lambda *_: sys.exit(1))
-    with reserved(for_archive=for_archive or archive is not None) as ports:
+    with reserved(for_archive=for_archive or archive is not None, is_standby=is_standby) as ports:
         directory = Path(tempfile.mkdtemp(prefix="kv-compat-"))
-        cluster = Cluster(version, directory / "home", ports)
+        cluster = Cluster(version, directory / "home", ports, backup_folder or directory / "scheduled")
         # The cleanup process waits for its input to close, which happens when this program ends. It has its own
         # session, so that it survives this program.
         wiper = subprocess.Popen(

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
-from answers import lost, without
+from answers import lost, without, write_expected
 from cluster import NODES, Cluster, running
 from version import HANG_SECONDS, Finding, Version, records
 
@@ -220,10 +220,7 @@ def record_answers(version: Version, release: Path) -> None:
         expected = {command: without(VOLATILE, cluster.json(command)) for command in READS}
     # An increment gets a new version in every run.
     expected |= {command: without({"version"}, expected[command]) for command in READS if " incr " in command}
-    lines = (
-        f"{json.dumps(command)}:{json.dumps(answer, separators=(',', ':'))}" for command, answer in expected.items()
-    )
-    (release / EXPECTED).write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    write_expected(release / EXPECTED, expected)
 
 
 def fill(cluster: Cluster) -> None:

@@ -17,6 +17,10 @@ from version import COMMAND_SECONDS
 ARCHIVE_GRPC_BASE = 8600
 ARCHIVE_HTTP_BASE = 8700
 
+# An archived standby runs beside its primary, on ports that are higher by this number.
+# A run reserves the standby's ports first, so that two runs cannot wait for each other.
+STANDBY_OFFSET = 10
+
 
 @dataclass(frozen=True)
 class Ports:
@@ -31,20 +35,21 @@ class Ports:
 
 
 @contextmanager
-def reserved(*, for_archive: bool) -> Iterator[Ports]:
+def reserved(*, for_archive: bool, is_standby: bool) -> Iterator[Ports]:
     with ExitStack() as reservations:
         base = reservations.enter_context(reserve_block()).getsockname()[1]
         grpc, http = base, base + 10
         if for_archive:
-            reservations.enter_context(await_archive_ports())
-            grpc, http = ARCHIVE_GRPC_BASE, ARCHIVE_HTTP_BASE
+            offset = STANDBY_OFFSET if is_standby else 0
+            grpc, http = ARCHIVE_GRPC_BASE + offset, ARCHIVE_HTTP_BASE + offset
+            reservations.enter_context(await_archive_ports(grpc))
         yield Ports(grpc, http, redis=base + 20, redis_cluster=base + 30, etcd=base + 40, unused=base)
 
 
-def await_archive_ports() -> socket.socket:
+def await_archive_ports(base: int) -> socket.socket:
     deadline = time.monotonic() + COMMAND_SECONDS
-    while not (reservation := reserve(ARCHIVE_GRPC_BASE)):
+    while not (reservation := reserve(base)):
         if time.monotonic() > deadline:
-            raise RuntimeError(f"port {ARCHIVE_GRPC_BASE} is still taken after {COMMAND_SECONDS} s")
+            raise RuntimeError(f"port {base} is still taken after {COMMAND_SECONDS} s")
         time.sleep(0.2)
     return reservation

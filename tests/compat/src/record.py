@@ -12,8 +12,10 @@ import data
 import etcd_data
 import features
 import public_types
+import replay
 import rest
 import scenario
+import standby
 import storage
 import usage
 import wire
@@ -32,7 +34,9 @@ PARTS: dict[str, Callable[[Version, Path], None]] = {
     "features": features.record,
     "etcd": etcd_data.record,
     "storage": storage.record,
+    "replay": replay.record,
     "archives": archives.record,
+    "standby": standby.record,
     "apply": apply.record,
     "chart": chart.record,
     "cookbook": cookbook.record,

@@ -1,6 +1,6 @@
 """Storage: a release's killed secure cluster with the stored formats of feature levels 16 to 25, and its key exports.
 
-Not here: the contents of that cluster, and how they are written (storage_fixture).
+Not here: the contents of that cluster, and how they are written (storage_fixture); later formats (replay).
 """
 
 import hashlib
@@ -21,7 +21,7 @@ import data
 import etcd_data
 import features
 import storage_fixture
-from answers import lost, without
+from answers import lost, without, write_expected
 from cluster import NODES, Cluster, running
 from storage_fixture import (
     FLUSHED_SESSION,
@@ -99,8 +99,7 @@ def record(version: Version, release: Path) -> None:
     }
     if faults := [*lost(before, after), *lost(known, after)]:
         raise RuntimeError(f"the release does not recover its own data: {faults}")
-    lines = (f"{json.dumps(what)}:{json.dumps(answer, separators=(',', ':'))}" for what, answer in after.items())
-    (release / EXPECTED).write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    write_expected(release / EXPECTED, after)
 
 
 def answers(version: Version, archive: Path) -> Iterator[Answer]:
