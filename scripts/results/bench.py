@@ -17,7 +17,7 @@ from bench_derived import with_derived_rows
 from bench_goals import goal_table
 from bench_results import Runs, parse
 from bench_sections import OPTIONAL, SECTIONS, section
-from bench_summary import build, headline, limits, main_runs
+from bench_summary import build, headline, limits, main_runs, scaling
 from markdown import replace_block
 
 # Relative to the docs directory.
@@ -43,7 +43,7 @@ def blocks(runs: Runs) -> dict[str, dict[str, str | None]]:
     factors = bench_models.node_factors(runs)
     return {
         "sizing.md": {"node factors": factors} if factors else {},
-        "../README.md": {"headline": headline(runs), "limits": limits(runs)},
+        "../README.md": {"headline": headline(runs), "scaling": scaling(runs), "limits": limits(runs)},
         "internals/benchmarking.md": {"goals": goal_table(runs)},
         "results/benchmarks.md": {
             "build": build(runs),

@@ -1,9 +1,10 @@
-"""The texts that span several benchmarks: the README's headline and limits, and the build that most results share."""
+"""The texts that span several benchmarks: the README's tables and limits, and the build that most results share."""
 
 from collections import Counter
 from dataclasses import replace
 from statistics import mean, median
 
+from bench_derived import MEAN, MEAN_LOADS, THREE_NODES, TWELVE_NODES
 from bench_models import size
 from bench_results import BASELINE, FAILED, REQUESTS, Machine, Run, Runs, Source
 from bench_tables import describe_machine, exact, number, quantity, ratio, span, unique
@@ -19,6 +20,16 @@ HEADLINE = [
     ("Kubernetes updates, etcd API, {clients} clients", Source("etcd-requests", "update", "throughput"), BASELINE),
     ("Median latency of a put, 1 client", Source("etcd", "put-1", "p50"), "etcd"),
     ("Pause after `kill -9` of the leader, 1 client", Source("failover", "killed", "pause of writes"), "etcd"),
+    (
+        "Pause when the leader's disk hangs, 1 client",
+        Source("sick-node", "hung disk", "pause of writes", "kv etcd"),
+        "etcd",
+    ),
+    (
+        "Pause when a firewall drops connections to the leader, 1 client",
+        Source("sick-node", "inbound dropped", "pause of writes", "kv etcd"),
+        "etcd",
+    ),
     ("Redis SET", Source("redis", "set-256", REQUESTS), "redis+2"),
     ("Redis SET", Source("redis", "set-256", REQUESTS), "redis"),
     ("Redis ZADD", Source("redis", "zadd-256", REQUESTS), "redis+2"),
@@ -32,6 +43,30 @@ HEADLINE = [
     ),
 ]
 
+# kv compared with itself: each row's title and figure, and its baseline's system and name.
+SCALING = [
+    (
+        f"Twelve nodes, geometric mean of {len(MEAN_LOADS)} loads",
+        Source("scale-out", MEAN, REQUESTS, TWELVE_NODES),
+        THREE_NODES,
+        "three nodes",
+    ),
+    (
+        "Pipelined Redis GET, three shards",
+        Source("redis-shards", "redis-get-pipeline", REQUESTS, "3 shards"),
+        "1 shard",
+        "one shard",
+    ),
+    (
+        "Pipelined Redis SET, three shards",
+        Source("redis-shards", "redis-set-pipeline", REQUESTS, "3 shards"),
+        "1 shard",
+        "one shard",
+    ),
+    ("Gets of 4 KiB, ten times more data than memory", Source("on-disk", "get", REQUESTS), "cached", "data in memory"),
+    ("Puts of 4 KiB, ten times more data than memory", Source("on-disk", "put", REQUESTS), "cached", "data in memory"),
+]
+
 # The limits that quote figures: a sentence for two figures, the first figure, and the system of the second.
 LIMITS = [
     (
@@ -43,11 +78,6 @@ LIMITS = [
         "More shards cost more CPU per request: puts reach {} on 256 shards, and {} on one.",
         Source("shards", "put-256", REQUESTS, "3 nodes, 256 shards"),
         "3 nodes, 1 shard",
-    ),
-    (
-        "A leader's hung disk pauses writes for {}, against {} in etcd.",
-        Source("sick-node", "hung disk", "pause of writes", "kv etcd"),
-        "etcd",
     ),
 ]
 
@@ -88,20 +118,15 @@ def build(runs: Runs) -> str | None:
 
 
 def headline(runs: Runs) -> str | None:
-    """The README's table, its conditions, and the largest sizes."""
+    """The README's comparison with other systems, and its conditions."""
     lines, quoted = [], []
     for title, source, system in HEADLINE:
-        row, baseline = source.row(runs), replace(source, system=system).rounds(runs)
-        if row is None or not (value := ratio(row.rounds, baseline)):
+        if (run := runs.get(source.benchmark)) is None:
             continue
-        run = runs[source.benchmark]
-        quoted.append(run)
-        label = title.format_map({name: exact(value) for name, value in run.parameters.items()})
         against = ("one " if system == "redis" else "") + run.names.get(system, system)
-        figures = [quantity(row, median(rounds), 2) for rounds in (row.rounds, baseline)]
-        lines.append(
-            [label, figures[0], against, figures[1], _speedup(value if row.unit.endswith("/s") else 1 / value)]
-        )
+        if cells := _comparison(runs, source, system, against):
+            quoted.append(run)
+            lines.append([title.format_map({name: exact(value) for name, value in run.parameters.items()}), *cells])
     if not lines:
         return None
     counts = sorted({run.round_count for run in quoted})
@@ -120,9 +145,34 @@ def headline(runs: Runs) -> str | None:
         "Separate clients have a connection each, as in most applications. **A shared client's larger lead comes from "
         "pipelining:** kv's library packs the requests of many callers into one message."
     )
-    parts = [table(["", "kv", "baseline", "its figure", "kv is"], lines, right={1, 3, 4}), paragraph(conditions)]
-    notes = [pipelining, _largest_size(runs), _most_keys(runs)]
-    return "\n\n".join([*parts, paragraph(" ".join(filter(None, notes)))])
+    return "\n\n".join([_comparisons(lines), paragraph(conditions), paragraph(pipelining)])
+
+
+def scaling(runs: Runs) -> str:
+    """The README's table of more nodes, shards and data, and the largest sizes."""
+    compared = ((title, _comparison(runs, source, system, name)) for title, source, system, name in SCALING)
+    lines = [[title, *cells] for title, cells in compared if cells]
+    conditions = (
+        f"The rows for [nodes]({RESULTS}#more-nodes) and [shards]({RESULTS}#one-shard-and-three) come from "
+        "**emulated machines**, without network latency. Twelve nodes get four times the clients of three."
+    )
+    parts = [_comparisons(lines), paragraph(conditions)] if lines else []
+    if sizes := " ".join(filter(None, [_largest_size(runs), _most_keys(runs)])):
+        parts.append(paragraph(sizes))
+    return "\n\n".join(parts)
+
+
+def _comparison(runs: Runs, source: Source, system: str, name: str) -> list[str]:
+    """The cells that compare a figure with that of the baseline `system`. Empty unless both were measured."""
+    row, baseline = source.row(runs), replace(source, system=system).rounds(runs)
+    if row is None or not (value := ratio(row.rounds, baseline)):
+        return []
+    figure, baseline_figure = (quantity(row, median(rounds), 2) for rounds in (row.rounds, baseline))
+    return [figure, name, baseline_figure, _speedup(value if row.unit.endswith("/s") else 1 / value)]
+
+
+def _comparisons(lines: list[list[str]]) -> str:
+    return table(["", "kv", "baseline", "its figure", "kv is"], lines, right={1, 3, 4})
 
 
 def _speedup(factor: float) -> str:

@@ -20,7 +20,7 @@ from bench_derived import MEAN, MEAN_LOADS, WHOLE_RUN, with_derived_rows
 from bench_goals import GOALS, Goal, Verdict, goal_table, judge, versus
 from bench_results import Conditions, Machine, Row, Run, Runs, Source
 from bench_sections import OPTIONAL, SECTIONS, UNPUBLISHED, section
-from bench_summary import HEADLINE, LIMITS, build, headline, limits
+from bench_summary import HEADLINE, LIMITS, SCALING, build, headline, limits, scaling
 from bench_tables import Table, caption, number, render, verdict
 from markdown import replace_block, significant
 
@@ -76,6 +76,7 @@ class Pages(unittest.TestCase):
             self.assertEqual(judge(goal, runs).is_met is None, goal.source.benchmark not in runs, goal.title)
         measured = [title for title, source, _ in HEADLINE if source.benchmark in runs]
         self.assertEqual((headline(runs) or "").count("\n| "), len(measured))
+        self.assertEqual(scaling(runs).count("\n| "), sum(source.benchmark in runs for _, source, *_ in SCALING))
         self.assertEqual(len(limits(runs).splitlines()), sum(source.benchmark in runs for _, source, _ in LIMITS))
 
     def test_the_terminal_has_the_figures_that_the_page_omits(self) -> None:
@@ -248,24 +249,24 @@ class Tables(unittest.TestCase):
         failed = replace(runs["large"], failures=["backup: no space"])
         self.assertIn("**Failed:** `backup: no space`", section(failed, True))
         self.assertNotIn("Passed", section(failed, True))
-        self.assertRegex(headline({**runs, "large": failed}) or "", r"\*\*failed\*\*")
-        self.assertIn("repaired and verified", " ".join((headline(runs) or "").split()))
-        self.assertNotIn("repaired and verified", " ".join((headline({**runs, "large": failed}) or "").split()))
+        self.assertRegex(scaling({**runs, "large": failed}), r"\*\*failed\*\*")
+        self.assertIn("repaired and verified", " ".join(scaling(runs).split()))
+        self.assertNotIn("repaired and verified", " ".join(scaling({**runs, "large": failed}).split()))
         self.assertEqual(with_derived_rows(failed).rounds(WHOLE_RUN, "failed checks"), [1])
 
-    def test_the_headline_claims_the_hundred_million_keys_unless_their_run_failed(self) -> None:
+    def test_the_readme_claims_the_hundred_million_keys_unless_their_run_failed(self) -> None:
         runs = saved()
-        self.assertIn("served and verified", " ".join((headline(runs) or "").split()))
+        self.assertIn("served and verified", " ".join(scaling(runs).split()))
         failed = replace(runs["hundred-million"], failures=["a key is missing"])
-        text = " ".join((headline({**runs, "hundred-million": failed}) or "").split())
+        text = " ".join(scaling({**runs, "hundred-million": failed}).split())
         self.assertIn("**failed**", text)
         self.assertNotIn("served and verified", text)
 
-    def test_the_headline_names_the_large_etcd_store_unless_its_run_failed(self) -> None:
+    def test_the_readme_names_the_large_etcd_store_unless_its_run_failed(self) -> None:
         runs = saved()
-        self.assertIn("#a-large-store", headline(runs) or "")
+        self.assertIn("#a-large-store", scaling(runs))
         failed = replace(runs["etcd-large"], failures=["an object is missing"])
-        self.assertNotIn("#a-large-store", headline({**runs, "etcd-large": failed}) or "")
+        self.assertNotIn("#a-large-store", scaling({**runs, "etcd-large": failed}))
 
 
 class Goals(unittest.TestCase):
