@@ -146,7 +146,7 @@ def parse_arguments() -> argparse.Namespace:
         commands[run].add_argument("part", choices=PARTS)
     for run in (resume, begin):
         commands[run].add_argument("--restart", action="store_true")
-        commands[run].add_argument("--product", required=True, help="the hash of the code without the tests")
+        commands[run].add_argument("--product", required=True, help="the hash of the sources of kv-node and kvctl")
         commands[run].add_argument("--only", type=str.split, required=True)
         commands[run].add_argument("--stages", type=str.split, required=True)
     for name in ("commit", "committed", "code", "seed", "machine"):

@@ -209,7 +209,7 @@ class ProofResults(unittest.TestCase):
         seed = self.part("check").records[-1].seed
         self.commit("tests/fix.rs")
         self.assertEqual(self.attempt(CHECK_PART, FAIL="b"), ["b"])
-        fix = self.commit("fix.rs")
+        fix = self.commit("kv-fix.rs")
         self.assertEqual(self.attempt(CHECK_PART), ["a", "b", "c"])
         part = self.part("check")
         self.assertEqual((part.outcome, part.failures, finished_check([part])), ("passed", [], part))
@@ -218,7 +218,7 @@ class ProofResults(unittest.TestCase):
 
     def test_one_stage_on_a_changed_product_leaves_the_check_unfinished(self) -> None:
         self.attempt(CHECK_PART)
-        self.commit("fix.rs")
+        self.commit("kv-fix.rs")
         self.assertEqual(self.attempt(CHECK_PART, ONLY_STAGES="check:b"), ["b"])
         self.assertEqual(self.part("check").unfinished_stages, ["check:a", "check:c"])
         self.assertEqual(self.attempt(CHECK_PART), ["a", "c"])

@@ -180,6 +180,7 @@ def fill(cluster: Cluster, release: Path) -> None:
     cursor = cluster.json("-k ledger scan --user-keys-only --limit 2")["cursor"]
     scans = {
         "a cursor continues its scan": f"--limit 2 --cursor={cursor}",
+        # The retention keeps the snapshot's versions once its pin has ended.
         "a renewed snapshot is readable": f"--consistency snapshot:{snapshot}",
     }
     (cluster.home / CONTINUATIONS).write_text(json.dumps({"scans": scans, "batches": {"loaded": resumption}}))

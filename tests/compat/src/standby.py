@@ -39,7 +39,7 @@ BACKUP_FOLDER = Path("/tmp/kv-compat-schedules")
 # generation in the keyspace `shop`.
 TARGET, PRUNED, OWN_BACKUP, TIMES = "schedules/nightly", "pruned", "own-backup", "times.json"
 
-# Replication resumes `shop` from its checkpoint. It compares all keys of `sessions`, which has no retention.
+# Replication has a checkpoint in `shop`. It must compare all keys of `sessions`, which has no retention.
 KEYSPACES = ("sessions", "shop")
 
 # The last generation in the full backup, in the incremental backup, in the standby and in the archive, and the
@@ -145,7 +145,7 @@ def continued_schedule(primary: Cluster, standby: Cluster) -> Iterator[Answer]:
     written_ms = write(primary, NEW)
     await_archive(standby, written_ms)
     gaps = [period["ends_in_gap"] for period in restorable(standby)["periods"]]
-    yield "the archive continues without a gap", exactly(gaps)
+    yield "the archive continues without a gap", exactly([any(gaps)])
     yield "the continued archive restores a new write", restore(standby, TARGET, rfc3339(written_ms), "continued")
 
 
@@ -165,7 +165,10 @@ def continued_replication(primary: Cluster, standby: Cluster) -> Iterator[Answer
 @contextmanager
 def linked(standby: Cluster) -> Iterator[None]:
     """Makes `BACKUP_FOLDER` lead into the standby's directory. A killed run leaves only a dangling link."""
-    BACKUP_FOLDER.unlink(missing_ok=True)
+    try:
+        BACKUP_FOLDER.unlink(missing_ok=True)
+    except PermissionError as error:
+        raise RuntimeError(f"a killed run of another user has left {BACKUP_FOLDER}: remove that link") from error
     BACKUP_FOLDER.symlink_to((standby.home / TARGET).parent)
     try:
         yield
@@ -209,7 +212,9 @@ def restorable(standby: Cluster) -> dict[str, Any]:
 
 def await_archive(standby: Cluster, written_ms: int) -> None:
     def has_passed() -> None:
-        assert restorable(standby)["until_ms"] > written_ms, f"the archive has not passed {written_ms}"
+        # The schedule's daily backup may fall beyond the archive's end, and then forms a second period for a moment.
+        period = restorable(standby)["periods"][0]
+        assert period["until_ms"] > written_ms, f"the archive has not passed {written_ms}: {period}"
 
     until(has_passed)
 
