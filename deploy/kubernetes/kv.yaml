@@ -1,4 +1,4 @@
-# Generated from deploy/helm/kv by scripts/manifests (76e9f2f86d6a6da9).
+# Generated from deploy/helm/kv by scripts/manifests (efed0015c0d1017c).
 # A secure three-node cluster. It needs the Secret `kv` and your image. See docs/kubernetes.md.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
