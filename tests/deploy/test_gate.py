@@ -38,7 +38,7 @@ class Stages(ScriptSandbox):
 
     def test_the_compatibility_parts_are_those_that_the_manual_gives_to_the_gate(self) -> None:
         manual = (ROOT / "docs/testing/compatibility.md").read_text()
-        (parts,) = re.findall(r"local parts=\((.*)\)", (ROOT / "scripts/test").read_text())
+        (parts,) = re.findall(r'compat/check" --binaries \S+ (.*)', (ROOT / "scripts/test").read_text())
         self.assertCountEqual(parts.split(), re.findall(r"^\| `([\w-]+)` \| gate \|", manual, re.MULTILINE))
 
 
