@@ -29,7 +29,8 @@ async fn run_json(cluster: &Cluster, node: usize, command: &str, code: i32) -> R
 
 /// Returns the events of all nodes that match a query.
 async fn events(cluster: &Cluster, query: &str) -> Result<Vec<Value>> {
-    // A peer whose connection attempt timed out while a node was starting reports that node as unreached for a moment.
+    // If node 1's connection to a restarting node times out, node 1 lists that node in `unreached_nodes` until it
+    // reconnects.
     let found = wait::until("all nodes to answer an audit query", HANG_TIMEOUT, || async {
         let found = run_json(cluster, 1, &format!("audit query {query}"), 0).await?;
         ensure!(found["unreached_nodes"] == json!([]), "{found}");
