@@ -2,9 +2,11 @@
 
 import hashlib
 import json
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
+
+from version import Finding
 
 # Longer values are compared by checksum.
 VALUE_CHARACTERS = 1000
@@ -25,6 +27,13 @@ def write_expected(file: Path, answers: Mapping[str, object]) -> None:
     """Writes a release's responses as JSON, with one line for each subject."""
     lines = (f"{json.dumps(what)}:{json.dumps(answer, separators=(',', ':'))}" for what, answer in answers.items())
     file.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def compare_with_expected(release: str, file: Path, answers: Iterable[tuple[str, object]]) -> Iterator[Finding]:
+    """Compares the current build's responses with those that `write_expected` has recorded."""
+    found = dict(answers)
+    for what, expected in json.loads(file.read_text()).items():
+        yield f"{release}: {what}", list(lost(expected, found[what]))
 
 
 def without(names: Collection[str], value: object) -> object:

@@ -28,7 +28,7 @@ import data
 import etcd_data
 import features
 import storage_fixture
-from answers import lost, without, write_expected
+from answers import compare_with_expected, lost, without, write_expected
 from caller import Caller
 from cluster import NODES, Cluster, running
 from etcd_data import LEASE_SECONDS, RETENTION
@@ -90,9 +90,7 @@ REPLAYED = ("ledger", "merged", "redis0", "redis1", "registry")
 
 def check(version: Version) -> Iterator[Finding]:
     for release, file in records(EXPECTED):
-        found = dict(answers(version, file.with_name(ARCHIVE)))
-        for what, expected in json.loads(file.read_text()).items():
-            yield f"{release}: {what}", list(lost(expected, found[what]))
+        yield from compare_with_expected(release, file, answers(version, file.with_name(ARCHIVE)))
 
 
 def record(version: Version, release: Path) -> None:

@@ -18,7 +18,7 @@ from typing import Any
 
 from nodes import until
 
-from answers import lost, without, write_expected
+from answers import compare_with_expected, lost, without, write_expected
 from archives import rfc3339
 from cluster import Cluster, running
 from etcd_data import RETENTION
@@ -56,9 +56,7 @@ EXIT_REFUSED = 1
 
 def check(version: Version) -> Iterator[Finding]:
     for release, file in records(EXPECTED):
-        found = dict(answers(version, file.parent))
-        for what, expected in json.loads(file.read_text()).items():
-            yield f"{release}: {what}", list(lost(expected, found[what]))
+        yield from compare_with_expected(release, file, answers(version, file.parent))
 
 
 def record(version: Version, release: Path) -> None:
@@ -212,7 +210,8 @@ def restorable(standby: Cluster) -> dict[str, Any]:
 
 def await_archive(standby: Cluster, written_ms: int) -> None:
     def has_passed() -> None:
-        # The schedule's daily backup may fall beyond the archive's end, and then forms a second period for a moment.
+        # A scheduled backup that is newer than the last archive segment is listed as a separate restorable period until
+        # the archiver writes its next segment. Only the first period shows the archiver's progress.
         period = restorable(standby)["periods"][0]
         assert period["until_ms"] > written_ms, f"the archive has not passed {written_ms}: {period}"
 

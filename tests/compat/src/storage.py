@@ -21,7 +21,7 @@ import data
 import etcd_data
 import features
 import storage_fixture
-from answers import lost, without, write_expected
+from answers import compare_with_expected, lost, without, write_expected
 from cluster import NODES, Cluster, running
 from storage_fixture import (
     FLUSHED_SESSION,
@@ -78,9 +78,7 @@ Answer = tuple[str, object]
 
 def check(version: Version) -> Iterator[Finding]:
     for release, file in records(EXPECTED):
-        found = dict(answers(version, file.with_name(ARCHIVE)))
-        for what, expected in json.loads(file.read_text()).items():
-            yield f"{release}: {what}", list(lost(expected, found[what]))
+        yield from compare_with_expected(release, file, answers(version, file.with_name(ARCHIVE)))
 
 
 def record(version: Version, release: Path) -> None:
